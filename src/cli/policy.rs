@@ -53,7 +53,13 @@ enum PolicyAction {
   tollkeeper policy check
   tollkeeper policy check media.toml
   tollkeeper policy check policies/ --json")]
-    Check(Sources),
+    Check {
+        #[command(flatten)]
+        sources: Sources,
+        /// Print the memory for this many customers of each API that keeps totals or credits
+        #[arg(long, value_name = "COUNT", default_value_t = 100_000)]
+        customers: u32,
+    },
     /// Run the [[test]] blocks of a policy
     ///
     /// Each test starts without usage and runs the server's own code on simulated time. The last
@@ -162,7 +168,7 @@ struct Sources {
 impl PolicyCommand {
     pub(super) fn run(self) -> ExitCode {
         match self.action {
-            PolicyAction::Check(sources) => sources.check(),
+            PolicyAction::Check { sources, customers } => sources.check(customers),
             PolicyAction::Test(sources) => sources.test(),
             PolicyAction::Show(show) => show.run(),
             PolicyAction::Diff { old, new, json } => diff(&old, &new, json),
@@ -233,11 +239,17 @@ impl Sources {
         self.paths.iter().map(|path| (path.display().to_string(), load(path))).collect()
     }
 
-    fn check(&self) -> ExitCode {
+    fn check(&self, customers: u32) -> ExitCode {
         let mut code = ExitCode::SUCCESS;
         for (name, policy) in self.load() {
             let line = match (&policy, self.json) {
-                (Ok(policy), true) => format!("{}\n", describe(&name, policy)),
+                (Ok(policy), true) => {
+                    let mut described = describe(&name, policy);
+                    if let Some(bytes) = node::memory_for_customers(policy, customers) {
+                        described["max_memory_bytes"] = bytes.into();
+                    }
+                    format!("{described}\n")
+                }
                 (Err(error), true) => {
                     let errors = error.as_json();
                     let wrong = json!({
@@ -251,7 +263,8 @@ impl Sources {
                         if self.paths.len() > 1 { format!("{name}: ") } else { String::new() };
                     let summary = policy.summary();
                     let apis = summary.lines().zip(apis(policy));
-                    apis.map(|(line, api)| format!("{name}{line}\n{}", details(api))).collect()
+                    let apis = apis.map(|(line, api)| format!("{name}{line}\n{}", details(api)));
+                    apis.chain(memory(policy, customers)).collect()
                 }
                 (Err(error), false) => {
                     error.print();
@@ -387,14 +400,20 @@ fn left_on_log(api: &Handle) -> String {
     format!("  {title}:\n{}", table(&rows, &[]))
 }
 
+/// The line with the memory that a policy needs, if it keeps totals.
+fn memory(policy: &Policy, customers: u32) -> Option<String> {
+    let megabytes = node::memory_for_customers(policy, customers)? / 1_000_000;
+    Some(format!(
+        "--max-memory {megabytes}MB on each node keeps the totals of {customers} customers for each API\n"
+    ))
+}
+
 /// What the totals of an API's limits cost, or nothing.
 fn kept(api: &Handle) -> String {
     let line = |limit: &Limit| {
         let (totals, bytes) = limit.listed_keep().and(limit.kept_size())?;
-        // A snapshot may need a copy, so they count twice.
-        let counted = (2 * bytes).div_ceil(10);
         Some(format!(
-            "  {} keeps up to {totals} totals in about {bytes} bytes for each customer: {counted} MB of --max-memory for 100,000\n",
+            "  {} keeps up to {totals} totals in about {bytes} bytes for each customer\n",
             limit.full_name()
         ))
     };
@@ -406,12 +425,10 @@ fn payments(api: &Handle) -> String {
     let mut lines = Vec::new();
     for limit in api.limits() {
         let name = limit.full_name();
-        // Like totals, balances count twice.
         if limit.is_prepaid() {
-            let counted = (2 * (Balance::BYTES + 3 * Balance::GRANT_BYTES)).div_ceil(10);
             lines.push(format!(
                 "  {name} is a prepaid balance of {} bytes for each customer and {} for each grant, \
-                 plus names, ids and reasons: {counted} MB of --max-memory for 100,000 with 3 grants each\n",
+                 plus names, ids and reasons\n",
                 Balance::BYTES,
                 Balance::GRANT_BYTES
             ));
@@ -419,10 +436,8 @@ fn payments(api: &Handle) -> String {
         if limit.listed_keep().is_none()
             && let Some((_, bytes)) = limit.kept_size()
         {
-            let counted = (2 * bytes).div_ceil(10);
             lines.push(format!(
-                "  {name} remembers what it has paid in about {bytes} bytes for each customer: \
-                 {counted} MB of --max-memory for 100,000\n"
+                "  {name} remembers what it has paid in about {bytes} bytes for each customer\n"
             ));
         }
     }

@@ -71,8 +71,9 @@ struct AddPrincipalArgs {
     /// (grant, revoke and show them), admin (change the server; includes scripts and credits), all
     #[arg(long, value_name = "RIGHTS", default_value = "check,peek,permits", value_parser = Rights::parse)]
     rights: Rights,
-    /// The only API that it may use; repeat it for several. Inline limits and the keys of Redis
-    /// clients belong to no API: with the right `inline` it may use them all [default: all]
+    /// The only API that it may use; repeat it for several. It confines check, peek, permits, adjust
+    /// and credits, and is refused with admin. Inline limits and the keys of Redis clients belong to
+    /// no API: with the right `inline` it may use them all [default: all]
     #[arg(long = "api", value_name = "API")]
     apis: Vec<String>,
     /// Use the token in this file, or `-` for standard input, instead of a new one

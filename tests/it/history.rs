@@ -240,6 +240,7 @@ fn policy_check_warns_of_totals_without_names_and_says_their_memory() {
     let all = output.stdout + &output.stderr;
     assert!(all.contains("the totals of `plan` will have no name for `user`"), "{all}");
     assert!(all.contains("days.day keeps up to 37 totals"), "{all}");
+    assert!(all.contains("MB on each node keeps the totals of 100000 customers"), "{all}");
 }
 
 #[test]

@@ -39,7 +39,7 @@ const PEOPLE: [(&str, &str); 9] = [
     ("cell", "check,inline"),
     ("permits", "permits"),
     ("fixes", "adjust"),
-    ("mails", "all"),
+    ("mails", "check,peek,inline,permits,adjust,scripts,credits"),
     ("nobody", ""),
 ];
 
@@ -217,7 +217,7 @@ fn each_principal_may_do_what_its_rights_say_at_every_frontend() {
             let found = server.may(frontend, what, name, &tokens[person]);
             let has = |right: &str| rights == "all" || rights.split(',').any(|it| it == right);
             // All but these requests are about the API `shop`, which is not that of `mails`.
-            let is_free = ["permits", "admin"].contains(&needs) || needs.ends_with("inline");
+            let is_free = needs == "permits" || needs.ends_with("inline");
             let expected = needs.split(',').all(has) && (name != "mails" || is_free);
             if found != expected {
                 wrong.push(format!("{name}: {frontend} {what}: {found}"));

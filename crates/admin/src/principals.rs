@@ -3,7 +3,7 @@
 use tollkeeper_frontends::http::json::needed;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_frontends::http::router::HttpRequest;
-use tollkeeper_policy::{OperatorChange, Principal, Rights, TokenHash};
+use tollkeeper_policy::{OperatorChange, Principal, PrincipalError, Rights, TokenHash};
 
 use super::AdminPort;
 use super::bodies::PrincipalReport;
@@ -34,6 +34,14 @@ pub(super) async fn put(port: &AdminPort, request: HttpRequest) -> HttpResult {
         rights: Rights::parse(&needed("rights", put.rights)?).map_err(wrong)?,
         apis: put.apis.into_iter().map(Into::into).collect(),
     };
+    // A stored one must still be able to get a new token.
+    let is_stored =
+        port.decider.principals().named(&principal.name).is_some_and(|stored| {
+            stored.rights == principal.rights && stored.apis == principal.apis
+        });
+    if principal.escapes_its_apis() && !is_stored {
+        return Err(wrong(PrincipalError::ConfinedAdmin));
+    }
     apply_change(port, &request, OperatorChange::PutPrincipal(principal)).await
 }
 

@@ -16,6 +16,8 @@ pub enum TotalsHeadroom {
     Any,
     /// Beyond the reserves, only customers with totals or a recorded account get a new total.
     Known,
+    /// Like `Known`, but request ids take no more memory. Only data format 7 has this.
+    OnlyMoney,
     /// No total may be added beyond the reserves. Existing totals still count.
     None,
 }

@@ -31,11 +31,12 @@ pub const COMMANDS_MAX: usize = 4096;
 
 /// Indexes beyond those of all commands. A leader states an [`Allowance`] as a refusal at one of
 /// them, with the allowance's maximum in `keys_max`. Release 0.3.0 knows only the first two, and no
-/// maximum.
-pub const ALLOWANCE_INDEXES: [(usize, TotalsHeadroom); 3] = [
+/// maximum. 0.4.0 knows the first three.
+pub const ALLOWANCE_INDEXES: [(usize, TotalsHeadroom); 4] = [
     (COMMANDS_MAX, TotalsHeadroom::Known),
     (COMMANDS_MAX + 1, TotalsHeadroom::None),
     (COMMANDS_MAX + 2, TotalsHeadroom::Any),
+    (COMMANDS_MAX + 3, TotalsHeadroom::OnlyMoney),
 ];
 
 /// Stands for the version of the policy in a group that means the same under every policy.

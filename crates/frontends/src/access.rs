@@ -21,9 +21,12 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::sleep;
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::reservation::Step;
+use tollkeeper_engine::time::Nanos;
 use tollkeeper_platform::tls::{CertificateDer, digest, name_matcher};
 use tollkeeper_policy::{ANONYMOUS, Handle, Principal, Principals, Rights, TokenHash};
-use tollkeeper_service::{Author, ShownToken, client_number};
+use tollkeeper_service::{Author, Requests, ShownToken, client_number};
 
 use super::endpoints::Peer;
 use super::listener::PortAccess;
@@ -46,7 +49,7 @@ pub struct Access {
     pub name: Arc<str>,
     rights: Rights,
     /// The only APIs that it may use. Empty: all.
-    apis: Box<[Box<str>]>,
+    apis: Arc<[Box<str>]>,
 }
 
 /// Why a client may not do what it asks for.
@@ -63,12 +66,12 @@ pub enum AccessError {
 impl Access {
     /// The access of everybody, while there are no principals.
     pub(super) fn of_everybody(rights: Rights) -> Self {
-        Self { name: DEFAULT.into(), rights, apis: Box::default() }
+        Self { name: DEFAULT.into(), rights, apis: Arc::default() }
     }
 
     fn of(principal: &Principal) -> Self {
         let Principal { name, rights, apis, .. } = principal.clone();
-        Self { name: name.into(), rights, apis }
+        Self { name: name.into(), rights, apis: apis.into() }
     }
 
     /// The client's rights. They do not say which APIs it may use.
@@ -107,6 +110,34 @@ impl Access {
             return Err(self.lacks_api(handle));
         }
         Ok(())
+    }
+
+    /// [`Requests::follow_up`], within the client's APIs.
+    pub(super) fn follow_up(&self, requests: &mut Requests, step: Step) -> usize {
+        self.confined(requests, |requests| requests.follow_up(step))
+    }
+
+    /// [`Requests::release`], within the client's APIs.
+    pub(super) fn release(&self, requests: &mut Requests, permit: PermitId) -> usize {
+        self.confined(requests, |requests| requests.release(permit))
+    }
+
+    /// [`Requests::renew`], within the client's APIs.
+    pub(super) fn renew(
+        &self,
+        requests: &mut Requests,
+        permit: PermitId,
+        lease: Option<Nanos>,
+    ) -> usize {
+        self.confined(requests, |requests| requests.renew(permit, lease))
+    }
+
+    fn confined(&self, requests: &mut Requests, add: impl FnOnce(&mut Requests) -> usize) -> usize {
+        let index = add(requests);
+        if !self.may_use_all() {
+            requests.confine_last(&self.apis);
+        }
+        index
     }
 
     /// Whether the client has shown nothing that belongs to a principal.

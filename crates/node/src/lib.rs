@@ -69,6 +69,7 @@ pub use cluster::recover::{NewInstance, Successor, records_of_backup, recover, r
 pub use policy_files::{load_policy, read_policy, read_text};
 pub use tollkeeper_cluster::seat_of;
 pub use tollkeeper_disk::Restore;
+pub use tollkeeper_service::budget::memory_for_customers;
 
 use applied_policy::AppliedPolicy;
 use certificates::Setup;

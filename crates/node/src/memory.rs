@@ -201,8 +201,13 @@ fn write_budgets(path: &Path, members: &BTreeMap<u64, u64>) -> io::Result<()> {
 
 /// Runs until the task is aborted. `budgets` is from [`budgets_file`].
 pub(super) async fn run(service: Arc<Service>, budgets: Option<PathBuf>) {
-    let logs = async { tokio::join!(log_alarm(&service), log_short_reserves(&service)) };
-    tokio::join!(watch_process(&service), logs, watch_members(&service, budgets));
+    tokio::join!(
+        watch_process(&service),
+        log_alarms(|| Vec::from_iter(service.memory_alarm())),
+        log_alarms(|| service.totals_alarms()),
+        log_short_reserves(&service),
+        watch_members(&service, budgets),
+    );
 }
 
 async fn watch_process(service: &Service) {
@@ -223,15 +228,17 @@ async fn watch_process(service: &Service) {
     }
 }
 
-async fn log_alarm(service: &Service) {
+async fn log_alarms(alarms: impl Fn() -> Vec<String>) {
     let mut seconds = ticks::every(LOOK_EVERY);
     let mut quiet_for = 0_u32;
     loop {
         seconds.tick().await;
         quiet_for = quiet_for.saturating_sub(1);
-        if let Some(alarm) = service.memory_alarm().filter(|_| quiet_for == 0) {
-            quiet_for = ALARM_SECONDS;
-            logging::warn!("alarm: {alarm}");
+        if quiet_for == 0 {
+            for alarm in alarms() {
+                quiet_for = ALARM_SECONDS;
+                logging::warn!("alarm: {alarm}");
+            }
         }
     }
 }

@@ -156,6 +156,12 @@ impl Principal {
         }
         Ok(())
     }
+
+    /// Whether it has a list of APIs together with `admin`, which no list can confine. Earlier
+    /// releases have stored such principals.
+    pub fn escapes_its_apis(&self) -> bool {
+        !self.apis.is_empty() && self.rights.contains(Rights::ADMIN)
+    }
 }
 
 /// What is wrong with a principal, its rights or its token.
@@ -175,6 +181,12 @@ pub enum PrincipalError {
          may use all"
     )]
     TooManyApis(usize),
+    /// A new principal [escapes its APIs](Principal::escapes_its_apis).
+    #[error(
+        "the right `admin`, which `all` includes, cannot be confined to an API; the rights that can \
+         are check, peek, permits, adjust and credits"
+    )]
+    ConfinedAdmin,
     /// A token of this many bytes could be guessed.
     #[error("a token must have at least {TOKEN_BYTES_MIN} bytes, but has {0}")]
     TokenTooShort(usize),

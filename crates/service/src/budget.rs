@@ -19,12 +19,13 @@
 //! In the doc of an error, `Caller:` or `Operator:` says who must act on it.
 
 pub(super) mod connections;
+mod sizing;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use tollkeeper_engine::state::headroom::{NEW_PERCENT, SNAPSHOT_DIVISOR, TIGHT_PERCENT};
+use tollkeeper_engine::state::headroom::{NEW_PERCENT, Record, SNAPSHOT_DIVISOR, TIGHT_PERCENT};
 use tollkeeper_engine::table::Footprint;
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::{LoadErrors, Policy, Source};
@@ -33,6 +34,8 @@ use super::observe::activity::{Answer, MemberBudget, PeerRequest};
 use super::{Service, lock};
 
 use connections::ConnectionMemory;
+
+pub use sizing::memory_for_customers;
 
 /// What the program takes with its policy, its metrics and an empty table.
 const PROGRAM_BYTES: u64 = 12_000_000;
@@ -267,13 +270,17 @@ impl Service {
         setting.min(self.state.headroom(&self.state.table()).store_bytes_max())
     }
 
-    /// Checks that there is memory for more identities and overrides.
+    /// Checks that there is memory for more records of one kind.
     ///
     /// # Errors
     /// There is none.
-    pub fn has_memory_for_records(&self, bytes: u64) -> Result<(), NoMemoryForRecords> {
+    pub fn has_memory_for_records(
+        &self,
+        kind: Record,
+        bytes: u64,
+    ) -> Result<(), NoMemoryForRecords> {
         self.state.budget().set_records(self.record_bytes());
-        if bytes == 0 || self.state.headroom(&self.state.table()).takes_records(bytes) {
+        if bytes == 0 || self.state.headroom(&self.state.table()).takes_records(kind, bytes) {
             return Ok(());
         }
         let stats = self.memory_stats();

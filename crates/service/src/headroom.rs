@@ -22,8 +22,8 @@ use tollkeeper_engine::state::reserves::Reserve;
 use tollkeeper_engine::state::{Finality, State};
 use tollkeeper_engine::table::{LIMITS_MAX, Table};
 use tollkeeper_engine::time::{Nanos, SECOND, Timestamp, UtcTime};
-use tollkeeper_engine::totals::{KeptLimit, Series, SeriesRecord, seconds_of};
-use tollkeeper_policy::{Handle, LimitInfo, Policy};
+use tollkeeper_engine::totals::{Customer, KeptLimit, Series, SeriesRecord, seconds_of};
+use tollkeeper_policy::{Handle, Limit, LimitInfo, Policy, WhenUnavailable};
 
 use super::Service;
 
@@ -115,6 +115,15 @@ pub(crate) fn keep_totals(
         })
     });
     state.totals().keep(kept.collect(), seconds_of(now));
+
+    let strict = policy.api_limits().filter(|(_, limit)| is_strict(limit));
+    state.totals().set_strict(&strict.map(|(_, limit)| limit.id).collect());
+    state.settle_claim();
+}
+
+/// Whether a limit denies the requests that can get no total.
+fn is_strict(limit: &Limit) -> bool {
+    limit.listed_keep().is_some() && limit.when_unavailable == WhenUnavailable::Deny
 }
 
 /// The limits that have kept totals so far, and that a policy no longer has.
@@ -196,6 +205,51 @@ impl Service {
             }
         };
         self.loaded().policy.apis().map(|api| (api.to_owned(), fullness(api))).collect()
+    }
+
+    /// The alarm of each API whose totals are short of memory.
+    pub fn totals_alarms(&self) -> Vec<String> {
+        let loaded = self.loaded();
+        let outgrowing = self.outgrowing_apis();
+
+        let mut alarms = Vec::new();
+        for (api, fullness) in self.totals_fullness() {
+            let what = match fullness {
+                1.0.. => "there is no memory for the totals of new customers",
+                _ if outgrowing.contains(&api) => "there is little memory left for the totals",
+                0.8.. => "there is little memory left for the totals of new customers",
+                _ => continue,
+            };
+            let mut alarm = format!("{what} of `{api}`");
+            if outgrowing.contains(&api) {
+                alarm += ", and those of the next window may not fit";
+            }
+            if loaded
+                .policy
+                .handle_of(&api, None)
+                .is_some_and(|api| api.limits().iter().any(is_strict))
+            {
+                alarm += "; `when_unavailable = \"deny\"` denies whoever gets none";
+            }
+            alarms.push(alarm + ": find out who makes up keys, or raise `--max-memory`");
+        }
+        alarms
+    }
+
+    /// The APIs that may lack the memory to give each of their customers one more total.
+    fn outgrowing_apis(&self) -> Vec<String> {
+        let headroom = self.state.headroom(&self.state.table());
+        let totals = self.state.totals();
+        let all_fit = Customer::growth_max(totals.bytes()) <= headroom.free_for_totals();
+
+        let mut apis = Vec::new();
+        for (api, memory) in totals.lock_head().memory_by_api(&headroom.allowance()) {
+            let capacity = if all_fit { memory.most } else { memory.reserve };
+            if memory.used + Customer::growth_max(memory.used) > capacity {
+                apis.push(api.to_owned());
+            }
+        }
+        apis
     }
 
     /// How many keys a limit has refused since the start.

@@ -55,11 +55,13 @@ pub(super) struct Buyers {
     random: Random,
     open: Vec<Open>,
     pub(super) ledger: Vec<Entry>,
+    /// Whether the memory is full at times. It then forgets request ids, so users send none.
+    pub(super) is_short_of_memory: bool,
 }
 
 impl Buyers {
     pub(super) fn new(random: Random) -> Self {
-        Self { random, open: Vec::new(), ledger: Vec::new() }
+        Self { random, open: Vec::new(), ledger: Vec::new(), is_short_of_memory: false }
     }
 
     pub(super) fn is_done(&self) -> bool {
@@ -78,7 +80,9 @@ impl Buyers {
 
     fn begin(&mut self, now: UtcTime) {
         let path = self.random.pick(&PATHS).unwrap();
-        let user = self.random.pick(&USERS).unwrap();
+        let users: &[User] =
+            if self.is_short_of_memory { &[User::Hasty, User::Patient] } else { &USERS };
+        let user = self.random.pick(users).unwrap();
         let units = self.random.between(1, 9) as i64;
         let mut entry = Entry {
             path,

@@ -162,6 +162,7 @@ impl Campaign {
                 Scenario::Outages => "outages_seeds",
                 Scenario::Totals => "totals_seeds",
                 Scenario::Bills => "bills_seeds",
+                Scenario::FullMemory => "full_memory_seeds",
                 Scenario::Plans => "plans_seeds",
                 Scenario::Early => "early_seeds",
                 _ => "seeds",
@@ -205,6 +206,11 @@ impl Campaign {
             return assert!(
                 ledger.used > 0 && ledger.expired > 0 && ledger.revoked > 0 && *unknown > 0
             );
+        }
+        if matches!(scenario, Scenario::FullMemory) {
+            let Self { finals, with_gaps, .. } = *self;
+            println!("{unknown} tries got no decision; {with_gaps} of {finals} totals have a gap");
+            return assert!(with_gaps > 0 && *allowed > 0 && *unknown > 0);
         }
         if matches!(scenario, Scenario::Bills) {
             let Self { finals, with_gaps, .. } = *self;
@@ -313,6 +319,18 @@ fn bills_seeds() {
 #[ignore = "takes long; .ci/long runs it"]
 fn bills_campaign() {
     run_campaign(Scenario::Bills);
+}
+
+/// The same with full memory, where a limit that says `deny` loses no unit.
+#[test]
+fn full_memory_seeds() {
+    run_seeds(Scenario::FullMemory, tiered(1, 2, 300));
+}
+
+#[test]
+#[ignore = "takes long; .ci/long runs it"]
+fn full_memory_campaign() {
+    run_campaign(Scenario::FullMemory);
 }
 
 /// No estimate changes a bill, debt keeps its bound, and the books balance.

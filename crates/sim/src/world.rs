@@ -296,6 +296,9 @@ impl World {
         }
         if let Some(mut buyers) = self.buyers.take() {
             self.note_skew();
+            if buyers.is_short_of_memory {
+                self.vary_memory();
+            }
             buyers.step(self, asks);
             self.buyers = Some(buyers);
         }
@@ -560,6 +563,8 @@ pub(super) enum Scenario {
     Totals,
     /// The same, judged by what callers were told.
     Bills,
+    /// The same, while the memory is full from time to time.
+    FullMemory,
     /// A split chain with a prepaid balance.
     Plans,
     /// The same with a member that knows no holds, so that they never begin.
@@ -574,7 +579,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
     let mut world = World::new(seed, is_verbose);
     let count = match scenario {
         Scenario::Shares | Scenario::Early => 1,
-        Scenario::Outages | Scenario::Totals | Scenario::Bills => 0,
+        Scenario::Outages | Scenario::Totals | Scenario::Bills | Scenario::FullMemory => 0,
         Scenario::Plans | Scenario::PlansWithoutHolds => 0,
         _ => CLIENTS,
     };
@@ -585,6 +590,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
         Scenario::Outages => world.add_callers(seed),
         Scenario::Totals => world.add_payers(seed),
         Scenario::Bills => world.add_buyers(seed),
+        Scenario::FullMemory => world.add_buyers_short_of_memory(seed),
         Scenario::Early => world.add_writers(seed),
         Scenario::Plans => world.add_subscribers(seed),
         Scenario::PlansWithoutHolds => {

@@ -29,7 +29,7 @@ use tollkeeper_engine::state::State;
 use tollkeeper_engine::state::headroom::{Demand, Headroom};
 use tollkeeper_engine::table::Table;
 use tollkeeper_engine::time::Now;
-use tollkeeper_engine::totals::has_capacity_everywhere;
+use tollkeeper_engine::totals::{Note, has_capacity_everywhere};
 use tollkeeper_platform::clock::Stamper;
 use tollkeeper_platform::logging;
 
@@ -473,6 +473,8 @@ fn refuse_without_capacity(
             Ok(needed) => demand += needed,
             Err(refusal) => proposed.refused.push((position as u32, refusal)),
         }
+        headroom.is_for_account = matches!(command, Command::Notes { .. })
+            && Note::decode(&mut { operands.calls }) == Some(Note::Account);
     }
     demand
 }

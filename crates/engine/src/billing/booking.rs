@@ -380,6 +380,7 @@ impl Totals {
             window.filter(|window| is_reserved || window.ends_at > closed_through);
         let window = original_window.or_else(|| self.window_at(charge, now));
         if let Some(window) = window {
+            let allowance = &self.allowance_for(charge, allowance);
             self.open(&mut head, TotalName { series, key, window }, Span::at(now), at, allowance)?;
         }
 
@@ -398,7 +399,7 @@ impl Totals {
         Some(booking)
     }
 
-    pub(super) fn has_totals(&self, key: Key) -> bool {
+    pub(crate) fn has_totals(&self, key: Key) -> bool {
         self.with_customer(key, |customer| customer.totals.is_empty()) == Some(false)
     }
 
@@ -456,7 +457,7 @@ impl Totals {
     /// Which new totals still fit into the memory for the API of a series.
     pub(super) fn headroom_of(
         &self,
-        head: &SavedTotals,
+        head: &mut SavedTotals,
         series: SeriesId,
         allowance: &Allowance,
     ) -> TotalsHeadroom {
@@ -465,8 +466,7 @@ impl Totals {
             return allowance.totals;
         }
 
-        let by_api = head.memory_by_api(allowance);
-        let memory = head.series.get(&series).and_then(|series| by_api.get(&*series.api));
+        let memory = head.memory_of(series, allowance);
         memory.map_or(TotalsHeadroom::None, |memory| memory.left(allowance.totals))
     }
 }

@@ -16,6 +16,7 @@ mod booking;
 mod gaps;
 mod legacy;
 mod reserved;
+mod strict;
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -43,6 +44,8 @@ const NOT_KEPT: u64 = 0;
 pub struct Totals {
     /// For each limit, the number of its series, or [`NOT_KEPT`].
     kept: Box<[AtomicU64]>,
+    /// For each limit, whether it is strict (`strict.rs`).
+    strict: Box<[AtomicBool]>,
     /// Whether there is any series.
     is_in_use: AtomicBool,
     has_old_rules: AtomicBool,
@@ -57,6 +60,7 @@ impl Totals {
     pub(crate) fn new() -> Self {
         Self {
             kept: (0..LIMITS_MAX).map(|_| AtomicU64::new(NOT_KEPT)).collect(),
+            strict: (0..LIMITS_MAX).map(|_| AtomicBool::new(false)).collect(),
             is_in_use: AtomicBool::new(false),
             has_old_rules: AtomicBool::new(false),
             has_format_7: AtomicBool::new(true),
@@ -156,6 +160,7 @@ impl Totals {
     /// same entry.
     pub fn keep(&self, limits: Vec<KeptLimit>, now: u32) {
         let mut head = lock(&self.head);
+        head.api_sums = None;
         let mut kept = vec![NOT_KEPT; LIMITS_MAX];
         for KeptLimit { limit, id, mut series, charged_since } in limits {
             let earlier = head.series.remove(&id);
@@ -222,9 +227,7 @@ impl Totals {
 
     fn count_bytes(&self, head: &mut SavedTotals, series: SeriesId, difference: i64) {
         self.bytes.fetch_add(difference.cast_unsigned(), Ordering::Relaxed);
-        if let Some(series) = head.series.get_mut(&series) {
-            series.bytes = series.bytes.saturating_add_signed(difference);
-        }
+        head.count_bytes(series, difference);
     }
 
     /// Notes the time, and removes some totals that are no longer kept. `is_held` says whether a
@@ -297,6 +300,7 @@ impl Totals {
             let _old = core::mem::replace(&mut *self.lock_page(number), pages.remove(&number));
         }
         self.is_in_use.store(!saved.series.is_empty(), Ordering::Relaxed);
+        saved.api_sums = None;
         *lock(&self.head) = saved;
     }
 }
@@ -304,6 +308,7 @@ impl Totals {
 /// Removes the gaps, and the ended series, that are too old to concern a kept total.
 fn forget_old_series(head: &mut SavedTotals, now: u32) {
     let longest_window = (Period::Year.longest().get() / SECOND) as u32;
+    head.api_sums = None;
     head.series.retain(|_, series| {
         let oldest = now.saturating_sub(series.keep).saturating_sub(longest_window);
         series.forget_before(oldest);

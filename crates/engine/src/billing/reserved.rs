@@ -23,7 +23,8 @@ impl Totals {
 
         // All links belong to one API, and so have the same memory.
         let mut head = lock(&self.head);
-        let has_capacity = self.headroom_of(&head, series, allowance) <= needed;
+        let has_capacity = links.iter().any(|link| self.is_strict(link))
+            || self.headroom_of(&mut head, series, allowance) <= needed;
         if has_capacity && !is_known {
             let generation = head.series.get(&series).map_or(0, |series| series.record.erasures);
             self.change(&mut head, first.key, |customer| {

@@ -523,6 +523,11 @@ impl Reservations {
         (self.all.sums.with_payments > 0).then(|| self.saved())
     }
 
+    /// The reservation with this id, open or expired.
+    pub fn find(&self, id: ReservationId) -> Option<&Reservation> {
+        self.all.find(id)
+    }
+
     /// Whether a key is a link of an open hold.
     pub fn is_held(&self, key: Key) -> bool {
         self.all.is_held(key)

@@ -45,8 +45,13 @@ impl Reservation {
     }
 
     /// The charge of each of its limits.
-    pub(super) fn charges(&self) -> impl Iterator<Item = &Charge> {
+    pub fn charges(&self) -> impl Iterator<Item = &Charge> {
         self.parts.iter().map(|part| &part.charge).chain(self.held_links())
+    }
+
+    /// Its permit, if it has one.
+    pub fn permit(&self) -> Option<PermitId> {
+        self.permit
     }
 
     pub(super) fn held_links(&self) -> impl Iterator<Item = &Charge> {

@@ -290,7 +290,7 @@ impl TextIds {
     ) -> Result<(), SessionError> {
         self.second = second;
         let mut capacity = allowance.part(IDS_PERCENT);
-        if allowance.totals == TotalsHeadroom::None {
+        if allowance.totals >= TotalsHeadroom::OnlyMoney {
             capacity = capacity.min(self.bytes.max(allowance.part(RESERVE_PERCENT)));
         }
 

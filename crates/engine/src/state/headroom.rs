@@ -9,9 +9,10 @@
 //! | --- | --- | --- |
 //! | 70 % | [`TIGHT_PERCENT`] | commands without admitting them one by one |
 //! | 80 % | [`NEW_PERCENT`] | new counters, new Redis keys, the totals of new customers |
-//! | 90 % | [`KNOWN_PERCENT`] | growth of counters, totals and Redis values; operators' records |
+//! | 90 % | [`KNOWN_PERCENT`] | growth of counters and Redis values; request ids |
 //! | 92 % | `MODEST_PERCENT` | counters with few permits; reservations on existing counters |
-//! | 100 % | | whatever is within its reserve |
+//! | 96 % | `RESERVED_PERCENT` | counters and sessions within their reserves |
+//! | 100 % | | totals, grants and operators' changes (`headroom/money.rs`) |
 //!
 //! A *reserve* is memory that is kept for one use. It is unrelated to a *reservation*, which holds
 //! units of a quota for a caller (`reservation/mod.rs`). The top 8 % are for reserves: 2 % for
@@ -25,6 +26,8 @@
 //! For example, a single node has a maximum of 1,000 MB, a table of 500 MB and 100 MB of sessions.
 //! It uses 500 + 2 * 100 = 700 MB. If the limits have 90 MB of unused reserves, 40 MB fit on top
 //! and 50 MB are kept back. So new counters outside a reserve are refused above 800 - 50 = 750 MB.
+
+mod money;
 
 use alloc::vec::Vec;
 use core::array::from_fn;
@@ -46,6 +49,8 @@ use crate::time::Now;
 use super::reserves::{Reserve, Reserves};
 use super::{State, lock};
 
+pub use money::{CustomerSize, Record};
+
 /// How often a byte outside the table counts: once for itself, once for a snapshot's copy.
 const HEAP_COPIES: u64 = 2;
 
@@ -58,15 +63,15 @@ pub const TIGHT_PERCENT: u64 = 70;
 /// From this percentage of the maximum on, new keys are refused.
 pub const NEW_PERCENT: u64 = 80;
 
-/// Up to this percentage, existing counters, totals and Redis values may grow.
+/// Up to this percentage, existing counters and Redis values may grow.
 pub const KNOWN_PERCENT: u64 = 90;
 
 /// Up to this percentage, a counter with few permits gets another, and known customers get
 /// reservations. So counters that take thousands of permits leave them some headroom.
 const MODEST_PERCENT: u64 = 92;
 
-/// The percentage that identities and overrides may take. Their customers need counters too.
-const RECORDS_PERCENT: u64 = 50;
+/// Up to this percentage, less the claim of money, counters and sessions get their reserves.
+const RESERVED_PERCENT: u64 = MODEST_PERCENT + RESERVES_ON_TOP_PERCENT;
 
 /// While a node runs 0.3.0, all APIs share the memory for totals. New customers get totals while
 /// all totals take less than this percentage.
@@ -105,6 +110,10 @@ pub struct Budget {
     reserves: Reserves,
     /// What the APIs have not taken of their reserves for totals.
     kept_for_totals: AtomicU64,
+    /// What floods must leave free for totals and grants. It includes `kept_for_totals`.
+    claim: AtomicU64,
+    /// While all totals have fewer bytes than this, every strict limit has memory for more.
+    ample_totals: AtomicU64,
 }
 
 impl Budget {
@@ -117,6 +126,8 @@ impl Budget {
             records: AtomicU64::new(0),
             reserves: Reserves::default(),
             kept_for_totals: AtomicU64::new(0),
+            claim: AtomicU64::new(0),
+            ample_totals: AtomicU64::new(u64::MAX),
         }
     }
 
@@ -187,12 +198,14 @@ pub struct Headroom<'s> {
     table_copies: u64,
     /// What the state uses, together with what was admitted.
     needed: Demand,
-    /// The part of `needed.pooled` that the table does not have yet.
-    added: Footprint,
+    /// The part of `needed` that the state does not have yet.
+    added: Demand,
     /// What the pools hold with their free pieces, here or on the replica that holds the most.
     held: Footprint,
     /// How many counters each limit was given from its reserve.
     from_reserves: Vec<(LimitId, u64)>,
+    /// Whether the next command is for an account that an operator has recorded.
+    pub is_for_account: bool,
 }
 
 /// A part of a command for which there is no memory.
@@ -230,11 +243,7 @@ impl State {
         let budget = &self.budget;
         budget.reserves.divide(budget.max() / 100 * RESERVES_PERCENT / budget.table_copies());
         budget.reserves.count_unused(&self.table());
-
-        let head = self.totals.lock_head();
-        let apis = head.memory_by_api(&Allowance { max: budget.max(), ..Allowance::default() });
-        let unused = apis.values().map(|memory| memory.reserve.saturating_sub(memory.used)).sum();
-        budget.kept_for_totals.store(unused, Ordering::Relaxed);
+        self.settle_claim();
     }
 
     /// Looks how much memory is used, without a lock. Also sets [`Table::is_tight`].
@@ -247,7 +256,7 @@ impl State {
             state: self,
             max: self.budget.max(),
             table_copies: self.budget.table_copies(),
-            added: Footprint::default(),
+            added: Demand::default(),
             needed: Demand {
                 pooled: table.needed(),
                 heap: stores
@@ -257,6 +266,7 @@ impl State {
             },
             held: table.held().max(elsewhere),
             from_reserves: Vec::new(),
+            is_for_account: false,
         };
 
         table.set_tight(!headroom.has_plenty(Demand::default()));
@@ -286,24 +296,22 @@ impl<'s> Headroom<'s> {
         self.max / 100 * percent
     }
 
-    /// Like [`Headroom::percent`], less what is kept back for reserves.
+    /// Like [`Headroom::percent`], less what is kept back for reserves or for money.
     pub fn unreserved(&self, percent: u64) -> u64 {
         let unused = self.table_copies * self.state.budget.reserves.unused();
         let kept_back = unused.saturating_sub(self.percent(RESERVES_ON_TOP_PERCENT));
         let for_totals = HEAP_COPIES * self.state.budget.kept_for_totals.load(Ordering::Relaxed);
-        self.percent(percent).saturating_sub(kept_back).saturating_sub(for_totals)
+        self.percent(percent).saturating_sub(kept_back.saturating_add(for_totals).max(self.claim()))
+    }
+
+    /// The use up to which counters and sessions get their reserves.
+    fn for_reserves(&self) -> u64 {
+        self.percent(RESERVED_PERCENT).saturating_sub(self.claim())
     }
 
     /// Whether memory is not tight even with `more`.
     pub fn has_plenty(&self, more: Demand) -> bool {
-        self.used_with(more) <= self.unreserved(TIGHT_PERCENT)
-    }
-
-    /// Whether operators may add identities or overrides that take `bytes`.
-    pub fn takes_records(&self, bytes: u64) -> bool {
-        let records = self.state.budget.records.load(Ordering::Relaxed).saturating_add(bytes);
-        records <= self.percent(RECORDS_PERCENT) / HEAP_COPIES
-            && self.fits(Demand::of_heap(bytes), self.unreserved(KNOWN_PERCENT))
+        self.used_with(more) <= self.unreserved(TIGHT_PERCENT) && self.has_ample_totals(more)
     }
 
     /// The memory for totals and request ids.
@@ -320,6 +328,8 @@ impl<'s> Headroom<'s> {
             TotalsHeadroom::Any
         } else if fits(OLD_TOTALS_KNOWN_PERCENT, KNOWN_PERCENT) {
             TotalsHeadroom::Known
+        } else if self.state.have_holds_begun() && self.free_for_totals() > 0 {
+            TotalsHeadroom::OnlyMoney
         } else {
             TotalsHeadroom::None
         };
@@ -335,7 +345,7 @@ impl<'s> Headroom<'s> {
     /// Counts memory that is about to be taken.
     pub fn add(&mut self, more: Demand) {
         self.needed += more;
-        self.added = self.added + more.pooled;
+        self.added += more;
     }
 
     /// The maximum for [`Command::Call`]. With it, the store takes new keys as long as the table
@@ -384,11 +394,13 @@ impl<'s> Headroom<'s> {
         let mut has_new_counter = false;
         let mut shortfall: Option<Shortfall> = None;
         let plain = self.state.plain_charges(charges, pinned, now);
-        for (_, charge) in pinned.needing_capacity(&plain, now) {
+        for (index, charge) in pinned.needing_capacity(&plain, now) {
+            demand += self.admit_total(command, &charges[index], charges, now)?;
             let (pooled, is_new_counter) = pinned.demand(charge, units.unwrap_or(charge.cost), now);
             let counter = Demand { pooled, heap: 0 };
             let fits_unreserved = if is_new_counter {
-                self.takes_counter(counter, pinned.table())
+                self.takes_billed_counter(counter, &charges[index], charges)
+                    || self.takes_counter(counter, pinned.table())
             } else {
                 self.lets_grow(counter, charge, pinned, now)
             };
@@ -445,12 +457,13 @@ impl<'s> Headroom<'s> {
     }
 
     /// Whether sessions and reservations may take `more`. They get memory up to `percent` of the
-    /// maximum, or up to all of it while they are within their reserve.
+    /// maximum, or for longer while they are within their reserve.
     #[inline]
     fn takes_heap(&self, more: Demand, percent: u64) -> bool {
         let stores = self.state.sessions.bytes() + self.state.reservations.bytes();
         let is_within_reserve = HEAP_COPIES * stores < self.percent(STORE_RESERVE_PERCENT);
-        let bytes_max = if is_within_reserve { self.max } else { self.unreserved(percent) };
+        let bytes_max =
+            if is_within_reserve { self.for_reserves() } else { self.unreserved(percent) };
         self.fits(more, bytes_max)
     }
 
@@ -494,8 +507,8 @@ impl<'s> Headroom<'s> {
         // Unlike `self.needed`, `needed_now` leaves out the memory that is counted in advance for
         // permits not given yet. That estimate jumps when a larger concurrency limit gives its
         // first permit, although the existing counters cannot take that many.
-        let pooled = table.needed_now() + self.added + more.pooled;
-        let fits = self.bytes_of(pooled, self.needed.heap) <= self.max
+        let pooled = table.needed_now() + self.added.pooled + more.pooled;
+        let fits = self.bytes_of(pooled, self.needed.heap) <= self.for_reserves()
             && keys * Footprint::key_bytes(quota.kind(), quota.limit())
                 <= self.state.budget.reserves.bytes_of(limit);
         if !fits {

@@ -212,6 +212,7 @@ impl State {
     #[cold]
     pub fn note_refusal(
         &self,
+        command: Command,
         charges: &[Charge],
         refusal: Refusal,
         now: Now,
@@ -224,6 +225,12 @@ impl State {
         let allowance = if allowance.is_for_account { allowance } else { &Allowance::NONE };
 
         for charge in charges.iter().filter(|charge| full.is_none_or(|full| full == charge.limit)) {
+            let was_served =
+                matches!(command, Command::Amend { .. }) || charge.on.is_debt() && charge.cost > 0;
+            if self.totals.is_strict(charge) && !was_served {
+                // The request is denied, so nothing is missing.
+                continue;
+            }
             let concerned = Concerned::by(charge, second);
             if self.totals.series_of(charge.limit).is_some()
                 && (concerned.total.is_some() || self.totals.has_old_rules())
@@ -552,7 +559,7 @@ impl State {
             if let Some(refusal) = refused(index)
                 && command.id().is_none_or(needs_capacity)
             {
-                self.note_refusal(operands.charges, refusal, now, &details.allowance);
+                self.note_refusal(command, operands.charges, refusal, now, &details.allowance);
                 details.allowance.is_for_account = false;
                 if let Some(outcomes) = &mut outcomes {
                     outcomes.push(Outcome::Refused(refusal), &[]);

@@ -70,7 +70,7 @@ impl Footprint {
 
     /// The most bytes for each key that the table counts for a limit with a quota of `units`. A
     /// counter with permits counts as two keys at least.
-    pub(crate) fn key_bytes(kind: Kind, units: u64) -> u64 {
+    pub fn key_bytes(kind: Kind, units: u64) -> u64 {
         match kind {
             Kind::Sliding => {
                 SLOT_BYTES + CountWidth::holding(units.saturating_mul(DEBT_FACTOR)).bytes()

@@ -112,6 +112,15 @@ impl<'t> Pinned<'t> {
         self.keys_of_shares(id).all(|key| self.find_share(key).is_some())
     }
 
+    /// The limits on which the table has shares of a permit.
+    pub fn limits_of(&self, id: PermitId) -> impl Iterator<Item = LimitId> {
+        self.keys_of_shares(id).filter_map(|key| {
+            let shard = self.table.shard(key);
+            let mut search = shard.search(SlotId::share(key), self.table.layout, &self.guard);
+            Some(search.find()?.meta().limit())
+        })
+    }
+
     fn keys_of_shares(&self, id: PermitId) -> impl Iterator<Item = Key> {
         let permits = &self.table.permits;
         permits.serial(id).into_iter().flat_map(move |serial| {

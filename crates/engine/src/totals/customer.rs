@@ -101,6 +101,16 @@ impl Customer {
     /// The memory of one total.
     pub const TOTAL_BYTES: u64 = size_of::<Total>() as u64;
 
+    /// The memory of a customer with this many totals, without name and remarks.
+    pub const fn bytes_with(totals: u64) -> u64 {
+        Self::BYTES + totals.next_multiple_of(GROWTH as u64) * Self::TOTAL_BYTES
+    }
+
+    /// The most that customers of this size grow if each gets one more total.
+    pub const fn growth_max(bytes: u64) -> u64 {
+        bytes / Self::bytes_with(1) * GROWTH as u64 * Self::TOTAL_BYTES
+    }
+
     pub(crate) fn new(series: SeriesId, generation: u32) -> Self {
         Self {
             series,

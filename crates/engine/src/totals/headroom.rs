@@ -13,10 +13,11 @@
 //! the other may take 175 MB, and gives totals to strangers until it has 140 MB.
 
 use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
 
 use crate::allowance::{Allowance, TotalsHeadroom};
 
-use super::SavedTotals;
+use super::{SavedTotals, SeriesId};
 
 /// The part of the state's maximum that all totals may take. The rest stays for counters.
 const TOTALS_PERCENT: u64 = 50;
@@ -41,11 +42,23 @@ pub struct ApiMemory {
 }
 
 impl ApiMemory {
+    /// The memory for the totals of all APIs.
+    pub fn of_all(allowance: &Allowance) -> u64 {
+        allowance.part(TOTALS_PERCENT)
+    }
+
     /// Strangers get totals while the API uses fewer bytes than this. `memory` is how full the
     /// memory as a whole is.
     pub fn for_strangers(&self, memory: TotalsHeadroom) -> u64 {
         let capacity = if memory == TotalsHeadroom::Any { self.most } else { self.reserve };
         capacity / 100 * STRANGERS_PERCENT
+    }
+
+    /// What floods must leave free for the API: its unused reserve, or enough for its totals to
+    /// double. Then each customer can get its next total, or a first one on another limit.
+    pub fn claim(&self) -> u64 {
+        let wanted = self.reserve.max(self.used.saturating_mul(2));
+        wanted.min(self.most).saturating_sub(self.used)
     }
 
     /// Which new totals the API has capacity for.
@@ -61,27 +74,91 @@ impl ApiMemory {
     }
 }
 
-impl SavedTotals {
-    /// The memory of each API that keeps totals, by its name.
-    pub fn memory_by_api(&self, allowance: &Allowance) -> BTreeMap<&str, ApiMemory> {
-        let keeping = self.series.values().filter(|series| series.ended_at.is_none());
-        let mut used: BTreeMap<&str, u64> = keeping.map(|series| (&*series.api, 0)).collect();
-        let mut of_former_apis = 0;
-        for series in self.series.values() {
-            match used.get_mut(&*series.api) {
-                Some(bytes) => *bytes += series.bytes,
-                None => of_former_apis += series.bytes,
-            }
+/// The bytes of all series, summed up by API. It derives from the series, and is not stored.
+#[derive(Clone, Debug, Default)]
+pub struct ApiSums {
+    /// For each series of an API that still keeps totals, the index of that API in `used`.
+    api_of: BTreeMap<SeriesId, usize>,
+    used: Vec<u64>,
+    of_former_apis: u64,
+}
+
+impl ApiSums {
+    fn of(totals: &SavedTotals) -> Self {
+        let mut indexes = BTreeMap::new();
+        for series in totals.series.values().filter(|series| series.ended_at.is_none()) {
+            let next = indexes.len();
+            indexes.entry(&series.api).or_insert(next);
         }
 
-        let capacity = allowance.part(TOTALS_PERCENT);
-        let reserve = capacity / RESERVES_DIVISOR / used.len().max(1) as u64;
-        let taken = of_former_apis + used.values().map(|used| reserve.max(*used)).sum::<u64>();
-        let memory_of = |used: u64| {
-            let of_others = taken - reserve.max(used);
-            ApiMemory { used, reserve, most: capacity.saturating_sub(of_others).max(reserve) }
+        let mut sums = Self { used: vec![0; indexes.len()], ..Self::default() };
+        for (id, series) in &totals.series {
+            sums.api_of.extend(indexes.get(&series.api).map(|index| (*id, *index)));
+            sums.add(*id, series.bytes.cast_signed());
+        }
+        sums
+    }
+
+    fn add(&mut self, series: SeriesId, difference: i64) {
+        let sum = match self.api_of.get(&series) {
+            Some(index) => &mut self.used[*index],
+            None => &mut self.of_former_apis,
         };
-        used.into_iter().map(|(api, used)| (api, memory_of(used))).collect()
+        *sum = sum.saturating_add_signed(difference);
+    }
+
+    /// Divides the memory, and returns a function from a series to the memory of its API.
+    fn divide(&self, allowance: &Allowance) -> impl Fn(SeriesId) -> Option<ApiMemory> {
+        let capacity = ApiMemory::of_all(allowance);
+        let reserve = capacity / RESERVES_DIVISOR / self.used.len().max(1) as u64;
+        let mut taken = self.of_former_apis;
+        for used in &self.used {
+            taken += reserve.max(*used);
+        }
+
+        move |series| {
+            let used = self.used[*self.api_of.get(&series)?];
+            let of_others = taken - reserve.max(used);
+            Some(ApiMemory { used, reserve, most: capacity.saturating_sub(of_others).max(reserve) })
+        }
+    }
+}
+
+impl SavedTotals {
+    /// Notes that the customers of a series have grown or shrunk.
+    pub(crate) fn count_bytes(&mut self, id: SeriesId, difference: i64) {
+        let Some(series) = self.series.get_mut(&id) else { return };
+        let before = series.bytes;
+        series.bytes = before.saturating_add_signed(difference);
+        if let Some(sums) = &mut self.api_sums {
+            sums.add(id, series.bytes.cast_signed() - before.cast_signed());
+        }
+    }
+
+    /// The memory of each API that keeps totals, by its name.
+    pub fn memory_by_api(&self, allowance: &Allowance) -> BTreeMap<&str, ApiMemory> {
+        let sums = ApiSums::of(self);
+        debug_assert!(
+            self.api_sums.as_ref().is_none_or(|running| running.used == sums.used),
+            "the running sums follow the series"
+        );
+        let memory_of = sums.divide(allowance);
+        self.series
+            .iter()
+            .filter_map(|(id, series)| Some((&*series.api, memory_of(*id)?)))
+            .collect()
+    }
+
+    /// The memory of the API of a series, if that API keeps totals.
+    pub(crate) fn memory_of(
+        &mut self,
+        series: SeriesId,
+        allowance: &Allowance,
+    ) -> Option<ApiMemory> {
+        if self.api_sums.is_none() {
+            self.api_sums = Some(ApiSums::of(self));
+        }
+        self.api_sums.as_ref()?.divide(allowance)(series)
     }
 }
 

@@ -34,7 +34,7 @@ use crate::time::{SECOND, UtcTime};
 
 pub use customer::{Booking, Customer, Origins, Remark, Total};
 pub use gap::{Cause, Gap, Gaps, Span};
-pub use headroom::{ApiMemory, has_capacity_everywhere};
+pub use headroom::{ApiMemory, ApiSums, has_capacity_everywhere};
 pub use note::{Concerned, Note};
 pub use series::{KeptLimit, Series, SeriesId, SeriesRecord};
 pub use unflushed::Unflushed;
@@ -123,6 +123,8 @@ pub fn is_billed(charge: &Charge, verdict: Verdict) -> bool {
 pub struct SavedTotals {
     /// The limits that have totals, or had some.
     pub series: BTreeMap<SeriesId, Series>,
+    /// `None` until they are needed, and again whenever a series comes, ends or goes.
+    pub api_sums: Option<ApiSums>,
     /// The page in which old totals are removed next.
     pub next_page: u32,
     /// The time of the last command, in seconds. It says which totals are final.

@@ -135,6 +135,7 @@ pub(super) fn problem_code(problem: &Problem) -> Code {
         Problem::Resolve(ResolveError::CostTooLarge { .. }) => Code::BadCost,
         Problem::Resolve(ResolveError::TooManyLimits { .. }) => Code::TooManyItems,
         Problem::Resolve(ResolveError::UnknownPayer { .. }) | Problem::LimitOff => Code::BadLimit,
+        Problem::OtherApi => Code::Forbidden,
         Problem::Refused(Refusal::TableFull { .. } | Refusal::TooManyReservations) => {
             Code::TableFull
         }

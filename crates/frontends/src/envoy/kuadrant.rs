@@ -15,7 +15,7 @@ use tollkeeper_engine::reservation::{
 };
 use tollkeeper_engine::time::{Nanos, Timestamp};
 use tollkeeper_policy::{Handle, REQUESTS, RequestPart, Rights};
-use tollkeeper_service::{Author, Batch, Intent, ItemOutcome, SharedDecider};
+use tollkeeper_service::{Author, Batch, Intent, ItemOutcome, Problem, SharedDecider};
 
 use crate::access::Access;
 
@@ -131,10 +131,14 @@ impl Caller<'_> {
     ) -> Result<ReservationState, CallError> {
         let meter = Meter::named(REQUESTS.as_bytes());
         let step = Step::Settle { id, amounts: vec![Amount::exactly(meter, usage.amount)] };
-        let decided = self.decide(usage, Rights::CHECK, |batch, _, _| batch.follow_up(step));
+        let decided =
+            self.decide(usage, Rights::CHECK, |batch, _, _| self.access.follow_up(batch, step));
         let (batch, index) = decided.await?;
         match batch.outcome(index) {
             ItemOutcome::Reservation(receipt) => Ok(receipt.state),
+            ItemOutcome::Failed(problem @ Problem::OtherApi) => {
+                Err(CallError::new(Code::PermissionDenied, problem.to_string()))
+            }
             ItemOutcome::Failed(problem) => {
                 Err(CallError::new(Code::Unavailable, problem.to_string()))
             }

@@ -65,6 +65,7 @@ struct Planned<'a> {
 pub(super) fn add(
     batch: &mut Batch,
     call: &ParsedCall<'_>,
+    access: &Access,
     context: &Context<'_>,
     late_at: Option<Timestamp>,
 ) -> Vec<OutcomeIndex> {
@@ -104,7 +105,7 @@ pub(super) fn add(
             DescriptorAction::Amend(amend) => {
                 batch.amend(handle, &descriptor.part, None, amend, None)
             }
-            DescriptorAction::Release(permit) => batch.release(permit),
+            DescriptorAction::Release(permit) => access.release(batch, permit),
         };
         if let Some(rate) = descriptor.rate {
             batch.set_rate(index, 0, rate);

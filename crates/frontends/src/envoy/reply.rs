@@ -138,6 +138,9 @@ pub(super) fn undecided() -> CallError {
 
 /// The error for a problem that the caller must fix. `None` if the policy says how to answer.
 fn callers_error(problem: Problem, handle: &Handle) -> Option<CallError> {
+    if let Problem::OtherApi = problem {
+        return Some(CallError::new(grpc::Code::PermissionDenied, problem.to_string()));
+    }
     problem.is_caller_error().then(|| CallError::invalid(problem.describe(handle, how_to_send)))
 }
 

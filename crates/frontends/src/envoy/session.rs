@@ -91,7 +91,7 @@ async fn should_rate_limit(
     if plan::authorize(&mut call, access)?.contains(Rights::ADJUST) {
         batch.set_author(Author { who: Arc::clone(&access.name), from });
     }
-    let mut outcomes = plan::add(&mut batch, &call, &context, late_at);
+    let mut outcomes = plan::add(&mut batch, &call, access, &context, late_at);
     outcomes.resize(message.descriptors.len(), OutcomeIndex::LeftOut);
     if let Some(late_at) =
         late_at.filter(|_| (0..batch.len()).any(|index| batch.has_fallback(index)))

@@ -57,7 +57,8 @@ impl TestClient {
         let loaded = Arc::clone(batch.loaded());
         let context = Context::default();
         let mut call = parse::call(message, &loaded.policy, &context).unwrap();
-        let outcomes = plan::add(&mut batch, &call, &context, None);
+        let outcomes =
+            plan::add(&mut batch, &call, &Access::of_everybody(Rights::ALL), &context, None);
         let now = Now::new(
             Timestamp::from_nanos(self.nanos),
             UtcTime::from_nanos(1_714_752_000_000_000_000 + self.nanos),

@@ -29,7 +29,8 @@ pub(super) async fn release<P: Decides>(port: &P, request: HttpRequest) -> HttpR
     };
     let ids: Vec<PermitId> = permits.iter().map(permit_id).collect::<Result<_, _>>()?;
     let mut batch = Batch::new(port.decider());
-    let items: Vec<usize> = ids.into_iter().map(|id| batch.release(id)).collect();
+    let items: Vec<usize> =
+        ids.into_iter().map(|id| request.access.release(&mut batch, id)).collect();
     batch.decide().await;
     let units = items.into_iter().map(|item| match batch.outcome(item) {
         ItemOutcome::Released(units) => Ok(units),
@@ -43,7 +44,7 @@ pub(super) async fn renew<P: Decides>(port: &P, request: HttpRequest) -> HttpRes
     let mut fields = Fields::parse(&request.body)?.only(&["permit", "lease_ms"])?;
     let id = permit_id(&fields.take("permit").unwrap_or_default())?;
     let mut batch = Batch::new(port.decider());
-    let item = batch.renew(id, lease(&mut fields)?);
+    let item = request.access.renew(&mut batch, id, lease(&mut fields)?);
     batch.decide().await;
     match batch.outcome(item) {
         ItemOutcome::Renewed(left) => Ok(respond_json(&json!({

@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use tollkeeper_engine::reservation::{Amount, Meter, Receipt, ReservationId, Step};
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_policy::{Rights, follow_up_amounts};
-use tollkeeper_service::{Batch, ItemOutcome};
+use tollkeeper_service::{Batch, ItemOutcome, Problem};
 
 use super::check_request::{CheckRequest, FIELDS, costs, unknown_meter};
 use super::checks::{Decides, identify, take_id};
@@ -44,20 +44,21 @@ pub(super) async fn prolong<P: Decides>(port: &P, request: HttpRequest) -> HttpR
     let (id, mut fields) = parse(&request, &["reservation", "cost", "at_least", "lease_ms"])?;
     let named = costs(&mut fields, "cost")?;
     let totals = amounts(&named, &costs(&mut fields, "at_least")?)?;
-    follow_up(port, Step::Prolong { id, totals, lease: lease(&mut fields)? }, &named).await
+    follow_up(port, &request, Step::Prolong { id, totals, lease: lease(&mut fields)? }, &named)
+        .await
 }
 
 /// Replaces the estimate by `cost`.
 pub(super) async fn settle<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
     let (id, mut fields) = parse(&request, &["reservation", "cost"])?;
     let named = costs(&mut fields, "cost")?;
-    follow_up(port, Step::Settle { id, amounts: amounts(&named, &[])? }, &named).await
+    follow_up(port, &request, Step::Settle { id, amounts: amounts(&named, &[])? }, &named).await
 }
 
 /// Ends a reservation, and gives its units back.
 pub(super) async fn cancel<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
     let (id, _) = parse(&request, &["reservation"])?;
-    follow_up(port, Step::Cancel(id), &[]).await
+    follow_up(port, &request, Step::Cancel(id), &[]).await
 }
 
 fn parse(request: &HttpRequest, known: &[&str]) -> Result<(ReservationId, Fields), HttpError> {
@@ -80,9 +81,14 @@ fn amounts(costs: &[(String, u64)], at_least: &[(String, u64)]) -> Result<Vec<Am
     })
 }
 
-async fn follow_up(port: &impl Decides, step: Step, named: &[(String, u64)]) -> HttpResult {
+async fn follow_up(
+    port: &impl Decides,
+    request: &HttpRequest,
+    step: Step,
+    named: &[(String, u64)],
+) -> HttpResult {
     let mut batch = Batch::new(port.decider());
-    let index = batch.follow_up(step);
+    let index = request.access.follow_up(&mut batch, step);
     batch.decide().await;
     match batch.outcome(index) {
         ItemOutcome::Reservation(receipt) => {
@@ -108,9 +114,10 @@ pub(super) fn not_changed(outcome: &ItemOutcome<'_>) -> HttpError {
     let ItemOutcome::Failed(problem) = outcome else {
         return HttpError::bad_request("INTERNAL", "nothing was changed");
     };
-    let status = match problem.is_caller_error() {
-        true => StatusCode::BAD_REQUEST,
-        false => StatusCode::SERVICE_UNAVAILABLE,
+    let status = match problem {
+        Problem::OtherApi => StatusCode::FORBIDDEN,
+        _ if problem.is_caller_error() => StatusCode::BAD_REQUEST,
+        _ => StatusCode::SERVICE_UNAVAILABLE,
     };
     HttpError::new(status, problem.code(), problem.to_string())
 }

@@ -110,6 +110,7 @@ impl HttpError {
         let ErrorReport { code, message } = ErrorReport::new(problem, handle);
         let status = match problem {
             Problem::BadId(SessionError::Reused) => StatusCode::CONFLICT,
+            Problem::OtherApi => StatusCode::FORBIDDEN,
             Problem::Undecided(_) | Problem::BadId(_) | Problem::StaleHandle(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }

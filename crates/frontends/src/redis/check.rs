@@ -188,15 +188,17 @@ pub(super) fn number(name: &'static str, value: &[u8]) -> Result<u64, ArgumentEr
 /// Parses `TOLL.RELEASE PERMIT`.
 pub(super) fn release(
     arguments: Arguments<'_>,
+    access: &Access,
     batch: &mut Batch,
 ) -> Result<QueuedReply, CommandError> {
     let permit = permit(arguments, 2..=2)?;
-    Ok(QueuedReply::Number(batch.release(permit)))
+    Ok(QueuedReply::Number(access.release(batch, permit)))
 }
 
 /// Parses `TOLL.RENEW PERMIT [milliseconds]`.
 pub(super) fn renew(
     arguments: Arguments<'_>,
+    access: &Access,
     batch: &mut Batch,
 ) -> Result<QueuedReply, CommandError> {
     let permit = permit(arguments, 2..=3)?;
@@ -208,7 +210,7 @@ pub(super) fn renew(
         }
         _ => None,
     };
-    Ok(QueuedReply::Number(batch.renew(permit, lease)))
+    Ok(QueuedReply::Number(access.renew(batch, permit, lease)))
 }
 
 /// The permit in the first argument of a command that has `count` arguments, its name included.

@@ -199,6 +199,8 @@ pub(super) enum OutcomeError<'a> {
     Undecided(Undecided),
     #[error("ERR {0}")]
     Failed(Problem),
+    #[error("NOPERM {}", Problem::OtherApi)]
+    OtherApi,
     /// The store has answered with this error reply.
     #[error("{}", String::from_utf8_lossy(.0))]
     Store(&'a [u8]),
@@ -212,6 +214,7 @@ impl From<Problem> for OutcomeError<'_> {
         match problem {
             Problem::Refused(refusal @ Refusal::TableFull { .. }) => Self::TableFull(refusal),
             Problem::Undecided(undecided) => Self::Undecided(undecided),
+            Problem::OtherApi => Self::OtherApi,
             problem => Self::Failed(problem),
         }
     }

@@ -34,6 +34,7 @@ pub(super) fn reserve(
 pub(super) fn follow_up(
     command: &[u8],
     arguments: Arguments<'_>,
+    access: &Access,
     batch: &mut Batch,
     version: Version,
 ) -> Result<QueuedReply, CommandError> {
@@ -59,7 +60,7 @@ pub(super) fn follow_up(
         return Err(ArgumentError::UnknownReservationOption { found: shown(name), options }.into());
     }
     let meters = named.into_iter().map(|(name, _)| name.into()).collect();
-    Ok(QueuedReply::Receipt(batch.follow_up(step), meters, version))
+    Ok(QueuedReply::Receipt(access.follow_up(batch, step), meters, version))
 }
 
 fn take_amounts<'a>(

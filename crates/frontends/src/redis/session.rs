@@ -248,10 +248,10 @@ impl Session {
             b"TOLL.REPORT" => check::check(arguments, access, batch, None, version),
             b"TOLL.RESERVE" => reservation::reserve(arguments, access, batch, version),
             b"TOLL.PROLONG" | b"TOLL.SETTLE" | b"TOLL.CANCEL" => {
-                reservation::follow_up(name, arguments, batch, version)
+                reservation::follow_up(name, arguments, access, batch, version)
             }
-            b"TOLL.RELEASE" => check::release(arguments, batch),
-            b"TOLL.RENEW" => check::renew(arguments, batch),
+            b"TOLL.RELEASE" => check::release(arguments, access, batch),
+            b"TOLL.RENEW" => check::renew(arguments, access, batch),
             _ => throttle::delete(arguments, service, self.database, batch, queue),
         };
         match added {

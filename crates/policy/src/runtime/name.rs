@@ -77,7 +77,7 @@ impl Limit {
         };
         let totals = self.keep?.get() / SECOND / 86_400 / days + 2;
         let name = 32 * u64::from(self.shown.count_ones());
-        Some((totals, Customer::BYTES + name + totals * Customer::TOTAL_BYTES))
+        Some((totals, Customer::bytes_with(totals) + name))
     }
 
     /// What identifies its keys in the totals.

@@ -68,9 +68,10 @@ fn a_flood_is_refused_at_the_budget_and_known_customers_are_counted() {
     assert!(short.contains("`c.permits` is sure of only 95 counters instead of 3000"), "{short}");
     assert!(node.service.full_limits()[1].1.contains("too small for its reserve of 3000"));
     let admit = |bytes| node.service.admit_records(Growth { bytes, ..Growth::default() });
-    assert!(admit(1000).is_ok());
+    // Operators come before the unused reserves.
+    assert!(admit(150_000).is_ok());
     assert!(
-        matches!(admit(150_000), Err(ChangeError::TooMany(why)) if why.to_string().contains("--max-memory"))
+        matches!(admit(450_000), Err(ChangeError::TooMany(why)) if why.to_string().contains("--max-memory"))
     );
 }
 

@@ -45,7 +45,7 @@ use crate::{GroupReply, LoadedPolicy, Service};
 use super::corrections::Overtaken;
 use super::problem::Problem;
 use super::relay::Relayed;
-use super::request::{ItemStage, Operation, Requests, ServiceView};
+use super::request::{ItemStage, Operation, Owner, Requests, ServiceView};
 use super::way::{Chooser, Way};
 
 /// How many times the same requests are submitted if the policy keeps changing.
@@ -384,7 +384,16 @@ fn submit<F: FnMut() -> Now>(
             requests.has_more = true;
             break;
         }
-        let progress = match chooser.choose(requests, index, stamp, &mut readings) {
+        let way =
+            match requests.owner(index, &service.state, ServiceView { loaded, pinned: &pinned }) {
+                Owner::Client => chooser.choose(requests, index, stamp, &mut readings),
+                Owner::OtherApi => Err(Problem::OtherApi),
+                Owner::Unknown => {
+                    requests.push_probe(index, &mut group);
+                    break;
+                }
+            };
+        let progress = match way {
             Ok(Way::OwnTable) => continue,
             Ok(Way::Memory(decision)) => {
                 requests.items[index].is_from_memory = true;
@@ -402,12 +411,7 @@ fn submit<F: FnMut() -> Now>(
                 if chooser.brings_name {
                     requests.introduce(index, loaded, totals, stamp.now(), &mut group, &mut names);
                 }
-                if !service.state.have_holds_begun() {
-                    let charges = requests.items[index].charges.clone();
-                    unsplit_shadowed(&mut requests.charges[charges]);
-                }
-                group.push(command, requests.operands(index));
-                ItemStage::Submitted(group.commands.len() - 1)
+                push_item(service, requests, index, command, &mut group)
             }
             Err(problem) => ItemStage::Rejected(problem),
         };
@@ -426,6 +430,23 @@ fn submit<F: FnMut() -> Now>(
     requests.group = group;
     requests.readings = readings;
     reply
+}
+
+/// Adds the command of an item to a group, and returns the item's new stage.
+#[inline(always)]
+fn push_item(
+    service: &Service,
+    requests: &mut Requests,
+    index: usize,
+    command: Command,
+    group: &mut Group,
+) -> ItemStage {
+    if !service.state.have_holds_begun() {
+        let charges = requests.items[index].charges.clone();
+        unsplit_shadowed(&mut requests.charges[charges]);
+    }
+    group.push(command, requests.operands(index));
+    ItemStage::Submitted(group.commands.len() - 1)
 }
 
 /// Whether a group could not take another item together with its notes. That needs up to three

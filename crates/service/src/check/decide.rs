@@ -43,7 +43,7 @@ use crate::{LoadedPolicy, Problem, Service, ShownToken};
 
 use super::gate::Gate;
 use super::local::Fallback;
-use super::request::{Intent, Item, ItemStage, Operation, Requests, ServiceView};
+use super::request::{Intent, Item, ItemStage, Operation, Owner, Requests, ServiceView};
 use super::way::takes_own_table;
 
 /// Resolves and decides requests for one thread, with buffers and counts of its own.
@@ -220,6 +220,9 @@ impl Decider {
         view: ServiceView<'_>,
         stamp: &mut Stamp<F>,
     ) -> Result<usize, Problem> {
+        if requests.owner(index, &self.service.state, view) == Owner::OtherApi {
+            return Err(Problem::OtherApi);
+        }
         requests.note_before(index, view.pinned, stamp);
         let outcome = match requests.items[index].operation {
             Operation::Check { resolved: Some(ref resolved), .. } if resolved.rule.is_some() => {
@@ -247,7 +250,10 @@ impl Decider {
                 let command = requests.command(index);
                 let operands = requests.operands(index);
                 let state = &self.service.state;
-                self.gate.admit(state, command, operands, view.pinned, stamp.now())?;
+                self.gate.admit(state, command, operands, view.pinned, stamp.now(), || {
+                    requests.lacks_name(index, view.loaded, state.totals())
+                        && requests.is_for_account(index, view.loaded)
+                })?;
 
                 self.details.allowance = self.gate.allowance;
                 if requests.is_account_in_need(
@@ -290,7 +296,7 @@ impl Decider {
         let command = requests.command(index);
         let operands = requests.operands(index);
         self.service.reset_private(operands.charges);
-        self.gate.admit(state, command, operands, view.pinned, stamp.now())?;
+        self.gate.admit(state, command, operands, view.pinned, stamp.now(), || false)?;
         let outcome = state.apply(command, operands, view.pinned, stamp, &mut self.details);
 
         if let Some(mut lock) = lock
@@ -330,7 +336,8 @@ impl Decider {
         {
             let is_for_account = requests.is_for_account(index, loaded);
             let allowance = Allowance { is_for_account, ..self.gate.allowance };
-            service.state.note_refusal(requests.operands(index).charges, refusal, now, &allowance);
+            let charges = requests.operands(index).charges;
+            service.state.note_refusal(requests.command(index), charges, refusal, now, &allowance);
             if requests.go_on_without_capacity(index, limit, view, now, service) {
                 return true;
             }

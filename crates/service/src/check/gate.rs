@@ -64,6 +64,7 @@ impl Gate {
         operands: Operands<'_>,
         pinned: &Pinned<'_>,
         now: Now,
+        is_for_account: impl FnOnce() -> bool,
     ) -> Result<(), Problem> {
         if self.is_open(state, operands.charges.len(), pinned) {
             return Ok(());
@@ -71,6 +72,7 @@ impl Gate {
 
         let mut headroom = state.headroom(pinned.table());
         self.allowance = headroom.allowance();
+        headroom.is_for_account = is_for_account();
         // A request that was done before takes no more memory.
         let is_done = || command.id().is_some_and(|id| state.is_done(id, now.time));
         match headroom.admit(command, operands, pinned, now) {

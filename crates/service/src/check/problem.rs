@@ -33,6 +33,9 @@ pub enum Problem {
          the limit is on, with the same request id if it has one"
     )]
     LimitOff,
+    /// Caller: the id is that of an API which the client may not use.
+    #[error("the reservation or permit belongs to an API that this principal may not use")]
+    OtherApi,
     /// The node stops while it holds the answer. The request keeps its turn in its buckets.
     #[error("the node is stopping before the request's turn")]
     StoppedHolding,
@@ -78,6 +81,7 @@ impl Problem {
             }
             Self::Undecided(Undecided::Late) => "DEADLINE_EXCEEDED",
             Self::Undecided(Undecided::Stopping) | Self::StoppedHolding => "SHUTTING_DOWN",
+            Self::OtherApi => "FORBIDDEN",
             Self::StaleHandle(_) => "STALE_HANDLE",
             Self::BadId(SessionError::Unknown) => "UNKNOWN_SESSION",
             Self::BadId(SessionError::Stale { .. } | SessionError::Forgotten) => "STALE_SEQUENCE",
@@ -138,6 +142,7 @@ impl Problem {
                     | Refusal::UnknownMeter
             ) | Self::BadId(SessionError::Reused)
                 | Self::LimitOff
+                | Self::OtherApi
         )
     }
 }

@@ -36,6 +36,8 @@ mod fingerprint;
 
 mod reservation;
 
+mod confinement;
+
 mod stated_rate;
 
 use core::ops::Range;
@@ -62,8 +64,10 @@ use tollkeeper_policy::{
 use crate::operator::change_queue::PendingSave;
 use crate::{Author, LoadedPolicy, Problem};
 
+use confinement::Confinement;
 use no_capacity::PrivateCharges;
 
+pub(super) use confinement::Owner;
 pub use outcome::{ItemOutcome, LogPosition, PartOutcome};
 pub use resolve::ServiceView;
 pub use stated_rate::StatedRate;
@@ -165,6 +169,7 @@ pub struct Requests {
     pub(super) timer: Option<Pin<Box<Sleep>>>,
     /// What private counters have admitted for limits that were full.
     private: Vec<PrivateCharges>,
+    confinement: Confinement,
 }
 
 /// Where a value lies in [`Requests::text`].
@@ -306,6 +311,7 @@ impl Requests {
         self.steps.clear();
         self.before.clear();
         self.private.clear();
+        self.confinement.clear();
         self.gives_up_at = None;
         self.calendar_time = None;
         self.pending_save = None;

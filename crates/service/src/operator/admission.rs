@@ -6,6 +6,7 @@
 //! An *identity* maps a value, such as an API key, to an account. An *override* changes a limit for
 //! some keys or all. Both are *records*.
 
+use tollkeeper_engine::state::headroom::Record;
 use tollkeeper_policy::maxima::{IDENTITIES_MAX, OVERRIDES_MAX};
 
 use crate::Service;
@@ -42,7 +43,8 @@ impl Service {
             }
         }
 
-        self.has_memory_for_records(growth.bytes).map_err(CapacityError::RecordMemory)?;
+        let kind = if growth.overrides > 0 { Record::Override } else { Record::Identity };
+        self.has_memory_for_records(kind, growth.bytes).map_err(CapacityError::RecordMemory)?;
         Ok(())
     }
 }

@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use tollkeeper_engine::credits::{Credits, Order, OrderError, Ordered, SavedCredits};
+use tollkeeper_engine::state::headroom::Record;
 use tollkeeper_engine::totals::{SeriesId, seconds_of};
 use tollkeeper_policy::{ChangeResult, CreditOrders, OperatorChange};
 
@@ -104,7 +105,7 @@ impl Service {
     /// # Errors
     /// There is no memory for `bytes` more.
     pub fn admit_credits(&self, bytes: u64) -> Result<(), ChangeError> {
-        self.has_memory_for_records(bytes).map_err(|_| {
+        self.has_memory_for_records(Record::Grant, bytes).map_err(|_| {
             let setting = self.memory_stats().setting();
             CapacityError::GrantMemory { bytes, setting }.into()
         })

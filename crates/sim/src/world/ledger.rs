@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use tollkeeper_cluster::Host;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::state::Totals;
+use tollkeeper_engine::table::Footprint;
 use tollkeeper_engine::time::{Nanos, SECOND, UtcTime};
 use tollkeeper_engine::totals::{Cause, Window, seconds_of};
 
@@ -49,6 +50,22 @@ impl World {
         let day = u64::from(DAY) * SECOND;
         let offset = day - WALL_AT_FIRST % day - random.between(2 * SECOND, 4 * SECOND);
         self.nodes.iter().for_each(|node| node.wall_offset.store(offset as i64, Ordering::Relaxed));
+    }
+
+    /// Adds buyers, for whose counters and totals there is often no memory.
+    pub(super) fn add_buyers_short_of_memory(&mut self, seed: u64) {
+        self.add_buyers(seed);
+        self.buyers.as_mut().unwrap().is_short_of_memory = true;
+    }
+
+    /// Now and then gives each node a maximum of its own: nearly nothing, or plenty.
+    pub(super) fn vary_memory(&mut self) {
+        if self.tick.is_multiple_of(300) {
+            for up in self.nodes.iter().flat_map(|node| &node.up) {
+                let max = if self.random.in_thousand(700) { 1000 } else { 1 << 30 };
+                up.host.state().set_memory_max(max, Footprint::default());
+            }
+        }
     }
 
     /// What the callers' clocks show.
@@ -104,7 +121,7 @@ impl World {
         }
         (0..REPORTS_ARRIVE).for_each(|_| self.step(&mut [], false));
 
-        let ledger = self.buyers.take().unwrap().ledger;
+        let ledger = core::mem::take(&mut self.buyers.as_mut().unwrap().ledger);
         for (path, user) in PATHS.into_iter().flat_map(|path| USERS.map(|user| (path, user))) {
             let entries: Vec<Entry> = ledger
                 .iter()
@@ -139,13 +156,18 @@ impl World {
         // A follower's time lags behind its leader's by the way of an entry.
         let skew = Nanos::new(self.skew.get() + SECOND / 4);
         row(totals, charges, &days).check(entries, skew)?;
+        let may_lack_memory = self.buyers.as_ref().unwrap().is_short_of_memory && path != "/deny";
         let is_needed = |cause| match cause {
+            Cause::NoCapacity => may_lack_memory,
             Cause::Uncounted => path == "/allow",
             Cause::InDoubt => entries.iter().any(|entry| entry.is_contradicted),
             _ => false,
         };
         for row in days.map(|day| row(totals, charges, &[day])) {
             row.check(entries, skew)?;
+            if !may_lack_memory && row.gaps.iter().any(|gap| gap.cause == Cause::NoCapacity) {
+                return Err(WrongTotal(format!("a lack of memory has left a gap in {row:?}")));
+            }
             if self.is_mild && !row.gaps.iter().all(|gap| is_needed(gap.cause)) {
                 return Err(WrongTotal(format!("mild faults have left a gap in {row:?}")));
             }
@@ -164,7 +186,13 @@ pub(super) fn row(totals: &Totals, charges: &[Charge], days: &[Window]) -> Row {
     for (charge, day) in
         charges.iter().flat_map(|charge| days.iter().map(move |day| (charge, *day)))
     {
-        row.gaps.extend(head.series[&totals.series_of(charge.limit).unwrap()].gaps(day));
+        let series = &head.series[&totals.series_of(charge.limit).unwrap()];
+        row.gaps.extend(series.gaps(day));
+        if totals.with_customer(charge.key, |customer| customer.units(day)).flatten().is_none() {
+            // An export lists these for the customers who have no row.
+            row.gaps.extend(series.record.refused.within(day));
+            row.gaps.extend(series.record.refused_strangers.within(day));
+        }
         totals.with_customer(charge.key, |customer| {
             // A refund for a day without a total is carried to the next one.
             let next = Window { opens_at: day.ends_at, ends_at: day.ends_at + DAY };

@@ -430,11 +430,15 @@ impl<F: FnMut() -> Now> Context<'_, F> {
                 let id = adjust.id.map(convert::request_id);
                 requests.amend_inline(charge, convert::amend(adjust.units, adjust.charged_at), id)
             }
-            Request::Release(Release { permit, .. }) => requests.release(PermitId(permit.0)),
-            Request::Renew(Renew { permit, lease_nanos, .. }) => {
-                requests.renew(PermitId(permit.0), lease_nanos.map(Nanos::new))
+            Request::Release(Release { permit, .. }) => {
+                access.release(requests, PermitId(permit.0))
             }
-            Request::FollowUp(ref follow_up) => requests.follow_up(convert::step(follow_up)),
+            Request::Renew(Renew { permit, lease_nanos, .. }) => {
+                access.renew(requests, PermitId(permit.0), lease_nanos.map(Nanos::new))
+            }
+            Request::FollowUp(ref follow_up) => {
+                access.follow_up(requests, convert::step(follow_up))
+            }
             _ => return Err(RequestError::Decode(message.unsupported_op())),
         })
     }

@@ -230,7 +230,11 @@ pub(super) async fn report(port: &ApiPort, request: HttpRequest) -> HttpResult {
     if let Some(permit) = request.parameter("permit").filter(|permit| !permit.is_empty()) {
         request.may(Rights::PERMITS, handle)?;
         port.has_releases.store(true, Ordering::Relaxed);
-        items.push(batch.release(permit_id(&String::from_utf8_lossy(&permit).into())?));
+        items.push(
+            request
+                .access
+                .release(&mut batch, permit_id(&String::from_utf8_lossy(&permit).into())?),
+        );
     }
     amend(batch, handle, &items).await
 }

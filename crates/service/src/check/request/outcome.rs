@@ -138,6 +138,7 @@ impl Requests {
                 (progress, _) => progress,
             };
         }
+        self.end_probe();
     }
 
     /// Completes the outcome of an item, if it is a check that was free for some limit.

@@ -258,6 +258,7 @@ impl Requests {
     /// stored in the order of the old ones.
     pub(crate) fn resolve_again(&mut self, before: &LoadedPolicy, view: ServiceView<'_>, now: Now) {
         self.calendar_time = None;
+        self.cancel_probe();
         if !self.has_charged() {
             self.outcomes.clear();
             self.private.clear();

@@ -57,16 +57,6 @@ fn disk_alarm(service: &Service) -> Option<&'static str> {
     }
 }
 
-/// The alarm for an API that has used this fraction of its memory for totals.
-fn totals_alarm(api: &str, fullness: f64) -> Option<String> {
-    let what = match fullness {
-        1.0.. => "there is no memory for the totals of new customers",
-        0.8.. => "there is little memory left for the totals of new customers",
-        _ => return None,
-    };
-    Some(format!("{what} of `{api}`: find out who makes up keys, or raise `--max-memory`"))
-}
-
 /// The problems that do not concern single requests.
 fn conditions(service: &Service) -> Vec<String> {
     let loaded = service.policy.load();
@@ -86,6 +76,13 @@ fn conditions(service: &Service) -> Vec<String> {
     alarms.extend(disk_alarm(service).map(str::to_owned));
     alarms.extend(service.denial_spans().failure());
     alarms.extend(capacity_alarms(service));
+    for principal in loaded.principals.iter().filter(|principal| principal.escapes_its_apis()) {
+        alarms.push(format!(
+            "the principal `{}` has the right `admin`, so its `--api` does not confine it: add it \
+             again without one of the two",
+            principal.name
+        ));
+    }
 
     let notifies = loaded.policy.handles().iter().any(|handle| handle.notifies())
         || !loaded.policy.low_levels().is_empty();
@@ -105,10 +102,7 @@ fn capacity_alarms(service: &Service) -> Vec<String> {
     let loaded = service.policy.load();
     let table = service.state.table();
 
-    let mut alarms = Vec::new();
-    for (api, fullness) in service.totals_fullness() {
-        alarms.extend(totals_alarm(&api, fullness));
-    }
+    let mut alarms = service.totals_alarms();
     if service.state.id_stats(service.now().time).lasted.is_some() {
         let alarm = "request ids are forgotten early, so a late retry may be charged twice: raise \
                      `--max-memory`, or lower `--request-id-ttl`";

@@ -1,0 +1,158 @@
+//! Keeps a client that may use only some APIs from the reservations and permits of the others.
+//!
+//! Such a request names only an id, so this node looks up whose that is. A node of a cluster may not
+//! have applied the id's entry yet. If it does not know an id, it first sends a *probe* through the
+//! log: a command that changes nothing. After that it knows every id that the client can have heard.
+
+use std::sync::Arc;
+
+use tollkeeper_engine::charge::{Charge, LimitId};
+use tollkeeper_engine::group::{Command, Group, Operands};
+use tollkeeper_engine::permit::PermitId;
+use tollkeeper_engine::reservation::{ReservationId, Step};
+use tollkeeper_engine::state::State;
+
+use super::{ItemStage, Requests, ServiceView};
+
+/// The items whose client may use only some APIs.
+#[derive(Default)]
+pub(super) struct Confinement {
+    /// In the order of the items.
+    items: Vec<ConfinedItem>,
+    /// The item in whose place a probe was submitted.
+    probing: Option<usize>,
+    /// Whether this node has applied a probe since the items arrived.
+    has_probed: bool,
+}
+
+struct ConfinedItem {
+    index: usize,
+    apis: Arc<[Box<str>]>,
+}
+
+/// Whose reservation or permit an item names. Among the limits of one id, the greatest counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Owner {
+    /// This node does not know the id, but its cluster may.
+    Unknown,
+    /// The client may use it, or there is none.
+    Client,
+    /// It belongs to an API that the client may not use.
+    OtherApi,
+}
+
+impl Confinement {
+    #[inline]
+    pub(super) fn clear(&mut self) {
+        if !self.items.is_empty() {
+            self.items.clear();
+            self.probing = None;
+            self.has_probed = false;
+        }
+    }
+}
+
+impl Requests {
+    /// Lets the last item change a reservation or permit only if that belongs to one of these APIs.
+    pub fn confine_last(&mut self, apis: &Arc<[Box<str>]>) {
+        if let Some(index) = self.items.len().checked_sub(1) {
+            self.confinement.items.push(ConfinedItem { index, apis: Arc::clone(apis) });
+        }
+    }
+
+    /// Whose reservation or permit an item names.
+    #[inline]
+    pub(crate) fn owner(&self, index: usize, state: &State, view: ServiceView<'_>) -> Owner {
+        if self.confinement.items.is_empty() {
+            Owner::Client
+        } else {
+            self.find_owner(index, state, view)
+        }
+    }
+
+    #[inline(never)]
+    fn find_owner(&self, index: usize, state: &State, view: ServiceView<'_>) -> Owner {
+        let Confinement { items, has_probed, .. } = &self.confinement;
+        let Ok(position) = items.binary_search_by_key(&index, |item| item.index) else {
+            return Owner::Client;
+        };
+
+        let owners = Owners { apis: &items[position].apis, state, view };
+        let found = match self.operands(index).step {
+            Some(Step::Prolong { id, .. } | Step::Settle { id, .. } | Step::Cancel(id)) => {
+                owners.of_reservation(*id)
+            }
+            Some(Step::Reserve { .. }) => Some(Owner::Client),
+            None => {
+                self.permit(index).map_or(Some(Owner::Client), |permit| owners.of_permit(permit))
+            }
+        };
+        found.unwrap_or(if *has_probed { Owner::Client } else { Owner::Unknown })
+    }
+
+    /// Ends a group with a probe in place of an item. If the probe fails, so does the item.
+    pub(crate) fn push_probe(&mut self, index: usize, group: &mut Group) {
+        self.items[index].progress = ItemStage::Submitted(group.commands.len());
+        // This id says that its permit has no shares.
+        group.push(Command::Release(PermitId([0; 16])), Operands::default());
+        self.confinement.probing = Some(index);
+        self.has_more = true;
+    }
+
+    /// Lets an item go with the next group, if its probe was performed.
+    #[inline]
+    pub(super) fn end_probe(&mut self) {
+        if let Some(index) = self.confinement.probing.take()
+            && let ItemStage::Performed(_) = self.items[index].progress
+        {
+            self.items[index].progress = ItemStage::New;
+            self.confinement.has_probed = true;
+        }
+    }
+
+    /// Forgets a probe whose group was stale.
+    pub(super) fn cancel_probe(&mut self) {
+        self.confinement.probing = None;
+    }
+}
+
+/// Looks up owners for a client that may use `apis`. `None`: this node does not know.
+struct Owners<'a> {
+    apis: &'a [Box<str>],
+    state: &'a State,
+    view: ServiceView<'a>,
+}
+
+impl Owners<'_> {
+    fn of_reservation(&self, id: ReservationId) -> Option<Owner> {
+        let reservations = self.state.reservations();
+        let reservation = reservations.find(id)?;
+        let of_permit = reservation.permit().and_then(|permit| self.of_permit(permit));
+        let of_charges = reservation.charges().filter_map(|charge| self.of_charge(charge));
+        of_charges.chain(of_permit).max()
+    }
+
+    fn of_permit(&self, id: PermitId) -> Option<Owner> {
+        self.view.pinned.limits_of(id).filter_map(|limit| self.of_limit(limit)).max()
+    }
+
+    /// A settlement still reaches the totals of a limit that the policy has lost.
+    fn of_charge(&self, charge: &Charge) -> Option<Owner> {
+        self.of_limit(charge.limit).or_else(|| {
+            let totals = self.state.totals();
+            let series = totals.with_customer(charge.key, |customer| customer.series)?;
+            Some(self.of_api(&totals.lock_head().series.get(&series)?.api))
+        })
+    }
+
+    fn of_limit(&self, limit: LimitId) -> Option<Owner> {
+        if limit == LimitId::INLINE {
+            return Some(Owner::Client);
+        }
+        Some(self.of_api(&self.view.loaded.policy.limit(limit)?.api))
+    }
+
+    fn of_api(&self, api: &str) -> Owner {
+        if self.apis.iter().any(|own| **own == *api) { Owner::Client } else { Owner::OtherApi }
+    }
+}
