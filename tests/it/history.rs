@@ -300,7 +300,10 @@ fn denials_of_all_nodes_are_found_after_a_restart_and_a_missing_node_is_named() 
 fn totals_that_fill_their_memory_leave_room_for_counters_and_mark_no_earlier_row() {
     avoid_midnight();
     let directory = Directory::new("history-full");
-    let daemon = serve(&directory, &["--max-memory", "44MB"]);
+    // With `deny`, a request that gets no total would not pass.
+    let policy = directory.write("p.toml", &POLICY.replace("\"deny\"", "\"allow\""));
+    let data = directory.0.join("data");
+    let daemon = serve_policy(&policy, &["--data", data.to_str().unwrap(), "--max-memory", "44MB"]);
     let fails = || daemon.metric("tollkeeper_history_failing{store=\"totals\"}") == 1;
     let (long, mut users) = ("x".repeat(250), 0..20_000);
     let first = || list(&daemon, &["totals", "shop", &format!("user=0{long}")]).remove(0);
