@@ -146,19 +146,25 @@ class Sender:
     def is_late(self, timestamp: int) -> bool:
         return bool(time.time() > timestamp + self.args.grace_hours * HOUR - MARGIN)
 
+    def is_low_and_accepted(self, row: Any) -> bool:
+        return bool(self.args.accept_too_low and row.get("direction") == "too_low")
+
+    def accepts_gaps(self, row: Any, saved: sqlite3.Row) -> bool:
+        return gaps(row) in ("", saved["accepted"]) or self.is_low_and_accepted(row)
+
     def send(self, row: Any, saved: sqlite3.Row, event_name: str) -> str:
         """Sends a row that is not settled, and returns the word for what became of it."""
         if saved["event"] and row["id"] not in self.args.resend:
             event = json.loads(saved["event"])
             is_stale = time.time() > saved["tried_at"] + RETRY_WITHIN or self.is_late(event["timestamp"])
-            if is_stale or event["payload[value]"] != row["units"] or gaps(row) not in ("", saved["accepted"]):
+            if is_stale or event["payload[value]"] != row["units"] or not self.accepts_gaps(row, saved):
                 raise Held(f"doubt: Stripe may have {saved['event']}")
             self.post(event, saved["tried_at"])
             return "sent"
         customer = self.customers.get(row["key"].get("account"))
         if customer == "none":
             return "skipped"
-        if gaps(row) not in ("", saved["accepted"]):
+        if not self.accepts_gaps(row, saved):
             raise Held(f"gap: {gaps(row)}")
         if row["units"] == 0:
             return "skipped"
@@ -216,6 +222,8 @@ class Sender:
             row = json.loads(saved["listed"])
             if saved["settled"] == summary(row):
                 continue
+            if self.is_low_and_accepted(row) and (saved["settled"] or "").startswith(f"{row['units']} units "):
+                continue  # It was handled before it got this gap.
             name = json.dumps(row["key"].get("account", f"@hash={row['hash']}"), ensure_ascii=False)
             about = f"{row['id']} {name} {row['units']} until {row['to']}"
             try:
@@ -250,6 +258,7 @@ def main() -> int:
     parser.add_argument(
         "--grace-hours", type=int, choices=range(1, 73), default=1, metavar="1..72", help="as set at Stripe (1)"
     )
+    parser.add_argument("--accept-too-low", action="store_true", help="bill all rows that can only be too low")
     for flag, text in {
         "--accept-gaps": "bill these rows in spite of their gaps",
         "--next-invoice": "put these rows on the next invoice if they are late",

@@ -100,7 +100,10 @@ impl RemoveNodeArgs {
         let Self { node, ask } = self;
         let answer = ask.post_within("/v1/cluster/remove", &Node { node }, TIME_MAX);
         ask.show(answer, |_: Removed<u64>| {
-            format!("removed node {node}; stop it, and never reuse its number")
+            format!(
+                "removed node {node}; stop it, and never reuse its number. If it is cut off, totals \
+                 assume that it has stopped"
+)
         })
     }
 }

@@ -102,9 +102,9 @@ fn pages_have_each_total_once_and_csv_keeps_text_as_text() {
     assert_eq!((rows.len(), sums(&rows, "limit", "units").as_object().unwrap().len()), (40, 40));
     let csv = daemon.admin_command(&["history", "totals", "shop", "--csv"]).ok().stdout;
     assert!(csv.starts_with(
-        "limit,from,to,units,meter,final,complete,id,hash,key,key.user,carried,gaps,estimated\n"
+        "limit,from,to,units,meter,final,complete,id,hash,key,key.user,carried,gaps,estimated,direction\n"
     ));
-    assert!(csv.contains(",\"'=7,\"\"x\"\"\",0,,0\n"), "{csv}");
+    assert!(csv.contains(",\"'=7,\"\"x\"\"\",0,,0,\n"), "{csv}");
     for (words, complaint) in [
         (&["totals", "shp"][..], "choose one of shop"),
         (&["totals", "shop", "usr=ada"], "`user`"),

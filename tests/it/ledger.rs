@@ -14,6 +14,8 @@ mod site;
 
 mod faults;
 
+mod departures;
+
 mod ids;
 
 mod price_list;

@@ -508,6 +508,20 @@ impl ClusterNode {
             .collect()
     }
 
+    /// The number of a member's present run, if it is this node or has answered it lately.
+    pub fn run_of(&self, node: NodeId) -> Option<u64> {
+        if node == self.proposals.node() {
+            return Some(self.proposals.incarnation());
+        }
+        self.peer_statuses().get(&node).map(|status| status.incarnation)
+    }
+
+    /// Whether this node knows that it was removed.
+    pub fn is_removed(&self) -> bool {
+        self.peers.local().removal_told_by.borrow().is_some()
+            || self.was_removed(self.proposals.node())
+    }
+
     /// Finds a member whose rules satisfy `is_meant`. A member counts with the rules that it knew
     /// when this node last saw it, unless the log shows later ones. `is_meant` gets `None` for a
     /// member that this node has never seen.

@@ -28,6 +28,7 @@ use tollkeeper_engine::group::{
 use tollkeeper_engine::memory::Bound;
 use tollkeeper_engine::table::{Stamp, Table};
 use tollkeeper_engine::time::{Now, SECOND, UtcTime};
+use tollkeeper_engine::totals::seconds_of;
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::ChangeResult;
@@ -80,6 +81,8 @@ pub struct StateMachine {
     clocks: Arc<dyn Clocks>,
     home: SharedHome,
     removed: Arc<RemovedNodes>,
+    /// A buffer for the numbers of the members.
+    members: Vec<u64>,
     /// `None` while a log is replayed.
     holder: Option<Arc<LocalHolder>>,
     early: Option<Arc<EarlyReplies>>,
@@ -127,6 +130,7 @@ impl StateMachine {
             clocks,
             home,
             removed,
+            members: Vec::new(),
             holder: None,
             early: None,
             log: None,
@@ -292,6 +296,16 @@ impl StateMachine {
         Ok(())
     }
 
+    /// Tells the totals who the members are. `before` is the second of the previous entry.
+    fn follow_members(&mut self, before: u32) {
+        let totals = self.host.state().totals();
+        if totals.is_in_use() {
+            self.members.clear();
+            self.members.extend(self.membership.membership().nodes().map(|(node, _)| *node));
+            totals.follow_members(&self.members, before, self.now);
+        }
+    }
+
     fn note_time(&self) {
         self.host.set_time(self.now);
         self.host.state().note_time(self.now);
@@ -339,6 +353,7 @@ impl StateMachine {
             }
         };
 
+        let before = seconds_of(self.now.calendar());
         // Leaders stamp rising times. If one did not, time would still not go back.
         self.now = self.now.advanced_to(data.now);
         let now = self.now;
@@ -369,6 +384,7 @@ impl StateMachine {
             Action::Checksum => self.hash_state(log_id),
         }
 
+        self.follow_members(before);
         self.note_time();
         if concerns_holder || state.has_margins() {
             self.tell_holder();

@@ -149,12 +149,14 @@ pub enum SectionKind {
     GrantAges = 26,
     /// For denied requests of sessions, whether their debt was charged.
     SessionDebts = 27,
+    /// What is known about the debts of each member.
+    Standings = 28,
     /// The last section, with the [`Totals`] of the snapshot.
     End = 255,
 }
 
 impl SectionKind {
-    const ALL: [Self; 28] = [
+    const ALL: [Self; 29] = [
         Self::Limits,
         Self::Windows,
         Self::Narrow,
@@ -182,6 +184,7 @@ impl SectionKind {
         Self::Origins,
         Self::GrantAges,
         Self::SessionDebts,
+        Self::Standings,
         Self::End,
     ];
 
@@ -215,6 +218,7 @@ impl SectionKind {
             Self::Origins => "origins of units",
             Self::GrantAges => "ages of grants",
             Self::SessionDebts => "debts of sessions",
+            Self::Standings => "standings of members",
             Self::End => "end",
         }
     }
@@ -233,6 +237,7 @@ impl SectionKind {
             Self::Holders | Self::RedisKeys | Self::KeptLimits | Self::Customers => None,
             Self::GapsOfLimits | Self::GapsOfCustomers | Self::TextIds | Self::Balances => None,
             Self::HoldingReservations | Self::Holds | Self::Origins | Self::GrantAges => None,
+            Self::Standings => None,
             Self::SessionDebts => Some(size_of::<u64>() + WINDOW as usize / 8),
             Self::Skips | Self::ForgottenIds => Some(2 * size_of::<u64>()),
             Self::RedisLink => Some(size_of::<u64>()),

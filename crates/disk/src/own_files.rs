@@ -19,8 +19,17 @@ pub const NODE: &str = "node";
 pub(super) const EMPTIED: &str = "emptied";
 
 /// The files at the top of a data directory, besides snapshots.
-const FILES: [&str; 8] =
-    [INSTANCE, "changes", "applied-policy", "addresses", "budgets", "notices.jsonl", "debts", NODE];
+const FILES: [&str; 9] = [
+    INSTANCE,
+    "changes",
+    "applied-policy",
+    "addresses",
+    "budgets",
+    "notices.jsonl",
+    "debts",
+    "debts-reserve",
+    NODE,
+];
 
 /// Their names while they are written.
 const UNFINISHED_FILES: [&str; 8] = [

@@ -398,6 +398,15 @@ impl SectionWriter {
             format = Format::Seven;
             customer.encode_origins(key, out);
         })?;
+        self.put_each(
+            SectionKind::Standings,
+            totals.standings.iter(),
+            pace,
+            |out, (node, standing)| {
+                format = Format::Seven;
+                standing.encode(*node, out);
+            },
+        )?;
         Ok(format)
     }
 
@@ -799,6 +808,9 @@ impl VerifiedSnapshot {
         })?;
         self.read_each(SectionKind::GapsOfCustomers, BadRecord::GapsOfCustomers, |reader| {
             totals.decode_additions_of_customer(&mut reader.0)
+        })?;
+        self.read_each(SectionKind::Standings, BadRecord::GapsOfLimits, |reader| {
+            totals.decode_standing(&mut reader.0)
         })?;
         self.read_each(SectionKind::Origins, BadRecord::Customers, |reader| {
             totals.decode_origins_of_customer(&mut reader.0)

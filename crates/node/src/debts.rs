@@ -7,7 +7,10 @@
 //! | has stopped in order | the debts themselves |
 //!
 //! No request waits for the file. A start replaces stored debts by their gaps before it pays any, so no
-//! debt is paid twice.
+//! debt is paid twice. On a full disk, `reserve.rs` takes the place of the file. A crash may leave both,
+//! but then one of them has only gaps.
+
+mod reserve;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -50,6 +53,7 @@ const STORE_TIME_MAX: Duration = Duration::from_secs(5);
 /// The tasks that pay a node's debts, and that keep the file.
 pub(super) struct Debts {
     service: Arc<Service>,
+    sign_on: JoinHandle<()>,
     payer: JoinHandle<()>,
     keeper: JoinHandle<()>,
     stop: oneshot::Sender<()>,
@@ -73,9 +77,14 @@ impl Debts {
             is_failing: false,
         };
         file.resume().await;
+        // A node that was leaving must be closed before its ports open.
+        service.watch_absences();
+
+        let starting = Arc::clone(service);
         let (stop, stopped) = oneshot::channel();
         Self {
             service: Arc::clone(service),
+            sign_on: tokio::spawn(async move { starting.sign_on().await }),
             payer: tokio::spawn(Service::keep_correcting(Arc::downgrade(service))),
             keeper: tokio::spawn(file.keep(stopped)),
             stop,
@@ -84,7 +93,12 @@ impl Debts {
 
     /// Pays what the log takes now, and stores the rest. The frontends must have ended.
     pub(super) async fn stop(self) {
-        let _ = timeout(PAY_TIME_MAX, self.service.pay_debts()).await;
+        self.sign_on.abort();
+        let paid = async {
+            self.service.pay_debts().await;
+            self.service.sign_off().await;
+        };
+        let _ = timeout(PAY_TIME_MAX, paid).await;
         self.payer.abort();
         let _ = self.payer.await;
         let _ = self.stop.send(());
@@ -96,14 +110,18 @@ impl Debts {
 
 impl DebtsFile {
     async fn resume(&mut self) {
-        let stored = match fs::metadata(&self.path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return,
-            Ok(found) if found.len() > BYTES_MAX => None,
-            _ => fs::read(&self.path).ok().and_then(|bytes| stored_groups::decode(&bytes)),
-        };
-        for debts in stored.unwrap_or_else(|| vec![self.unknown_debts()]) {
-            self.service.resume_debts(&debts);
+        let files = [read(&self.path), reserve::read(&self.path.with_file_name(reserve::FILE))];
+        let is_empty = |file: &io::Result<Vec<u8>>| file.as_ref().is_ok_and(Vec::is_empty);
+        if files.iter().all(is_empty) {
+            return;
         }
+        for file in files.into_iter().filter(|file| !is_empty(file)) {
+            let stored = file.ok().and_then(|bytes| stored_groups::decode(&bytes));
+            for debts in stored.unwrap_or_else(|| vec![self.unknown_debts()]) {
+                self.service.resume_debts(&debts);
+            }
+        }
+
         let at_risk = self.service.totals_at_risk();
         // To remove the file takes no space on a full disk.
         if !self.note(at_risk.clone()).await && !self.write(Vec::new()).await {
@@ -122,7 +140,12 @@ impl DebtsFile {
         let head = self.service.state().totals().head();
         let now = seconds_of(tollkeeper_platform::clock::wall_now());
         let written = fs::metadata(&self.path).map_or(now, |found| found.mtime() as u32);
-        let since = head.away.into_values().fold(head.reached.min(written).min(now), u32::min);
+        let standing = head.standings.get(&self.service.peers().node()).map(|own| own.since);
+        let since = head
+            .away
+            .into_values()
+            .chain(standing)
+            .fold(head.reached.min(written).min(now), u32::min);
         let loaded = self.service.loaded();
         let limits = loaded.policy.limits().iter();
         self.service.debts_after_loss(
@@ -131,6 +154,11 @@ impl DebtsFile {
     }
 
     async fn keep(mut self, mut stopped: oneshot::Receiver<()>) {
+        let path = self.path.with_file_name(reserve::FILE);
+        if let Ok(Err(error)) = spawn_blocking(move || reserve::allocate(&path)).await {
+            logging::warn!(%error, "cannot reserve room for debts: make room, and restart this node");
+        }
+
         loop {
             let at_risk = self.service.totals_at_risk();
             let is_clear = at_risk.is_empty();
@@ -149,6 +177,7 @@ impl DebtsFile {
             }
         }
 
+        let at_risk = self.service.totals_at_risk();
         let debts = self.service.take_debts();
         if debts.is_empty() {
             if !self.noted.is_empty() {
@@ -158,6 +187,8 @@ impl DebtsFile {
             logging::info!(
                 "this node owes the log some corrections, and sends them at its next start"
             );
+        } else if !at_risk.is_empty() && self.note(at_risk).await {
+            logging::warn!("the disk has no room for what this node owes, so totals get a gap");
         }
     }
 
@@ -195,10 +226,35 @@ impl DebtsFile {
     }
 }
 
+/// The bytes of the file. They are empty only if there is none.
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    match fs::metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Ok(found) if !(1..=BYTES_MAX).contains(&found.len()) => {
+            Err(io::ErrorKind::InvalidData.into())
+        }
+        _ => fs::read(path),
+    }
+}
+
 fn replace(path: &Path, debts: &[Group]) -> io::Result<()> {
-    if !debts.is_empty() {
-        small_file::replace(path, &stored_groups::encode(debts))?;
-    } else if path.exists() {
+    let reserve = path.with_file_name(reserve::FILE);
+    if debts.is_empty() {
+        reserve::clear(&reserve)?;
+        return remove(path);
+    }
+
+    let bytes = stored_groups::encode(debts);
+    if let Err(error) = small_file::replace(path, &bytes) {
+        reserve::write(&reserve, &bytes).map_err(|_| error)?;
+        return remove(path);
+    }
+    small_file::sync_name(path)?;
+    reserve::clear(&reserve)
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    if path.exists() {
         fs::remove_file(path)?;
     }
     small_file::sync_name(path)

@@ -187,6 +187,16 @@ pub trait Peers: Send + Sync {
         BTreeMap::new()
     }
 
+    /// The number of a member's present run, if it is this node or has answered it lately.
+    fn run_of(&self, _node: u64) -> Option<u64> {
+        None
+    }
+
+    /// Whether this node knows that it was removed from its cluster.
+    fn is_removed(&self) -> bool {
+        false
+    }
+
     /// A member that did not know batches of changes when this node last saw it.
     fn older_member(&self) -> Option<u64> {
         None

@@ -66,6 +66,22 @@ impl Peers for Link {
         self.running().presence()
     }
 
+    fn node(&self) -> u64 {
+        self.running().proposals.node()
+    }
+
+    fn other_leader(&self) -> Option<u64> {
+        self.running().leader().filter(|leader| *leader != self.node())
+    }
+
+    fn run_of(&self, node: u64) -> Option<u64> {
+        self.running().run_of(node)
+    }
+
+    fn is_removed(&self) -> bool {
+        self.running().is_removed()
+    }
+
     fn is_in_contact(&self) -> bool {
         self.running().is_in_contact()
     }

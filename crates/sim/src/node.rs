@@ -259,6 +259,15 @@ impl Node {
             stored_groups::encode(&if is_orderly { service.take_debts() } else { vec![gaps] });
     }
 
+    /// Gives a node without power empty disks and a new id.
+    pub(super) fn renew(&mut self, id: u64) {
+        self.id = id;
+        self.home = FaultyDisk::default();
+        self.log = FaultyDisk::default();
+        self.debts = stored_groups::encode(&[]);
+        self.is_full.store(false, Ordering::Relaxed);
+    }
+
     /// Takes the power away. Data that was not synced may survive or not.
     pub(super) fn crash(&mut self, network: &Network) {
         let is_silent = self.random.in_thousand(500);

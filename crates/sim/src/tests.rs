@@ -163,6 +163,7 @@ impl Campaign {
                 Scenario::Totals => "totals_seeds",
                 Scenario::Bills => "bills_seeds",
                 Scenario::FullMemory => "full_memory_seeds",
+                Scenario::Departures => "departures_seeds",
                 Scenario::Plans => "plans_seeds",
                 Scenario::Early => "early_seeds",
                 _ => "seeds",
@@ -211,6 +212,9 @@ impl Campaign {
             let Self { finals, with_gaps, .. } = *self;
             println!("{unknown} tries got no decision; {with_gaps} of {finals} totals have a gap");
             return assert!(with_gaps > 0 && *allowed > 0 && *unknown > 0);
+        }
+        if matches!(scenario, Scenario::Departures) {
+            return assert!(self.with_gaps > 0 && self.with_gaps < self.finals);
         }
         if matches!(scenario, Scenario::Bills) {
             let Self { finals, with_gaps, .. } = *self;
@@ -331,6 +335,18 @@ fn full_memory_seeds() {
 #[ignore = "takes long; .ci/long runs it"]
 fn full_memory_campaign() {
     run_campaign(Scenario::FullMemory);
+}
+
+/// A node that leaves has its units billed or covered by a gap, and planned work leaves no gap.
+#[test]
+fn departures_seeds() {
+    run_seeds(Scenario::Departures, tiered(1, 2, 100));
+}
+
+#[test]
+#[ignore = "takes long; .ci/long runs it"]
+fn departures_campaign() {
+    run_campaign(Scenario::Departures);
 }
 
 /// No estimate changes a bill, debt keeps its bound, and the books balance.

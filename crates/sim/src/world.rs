@@ -2,6 +2,7 @@
 //! one millisecond at a time.
 
 mod billing;
+mod departures;
 mod firing;
 mod ledger;
 mod outages;
@@ -39,6 +40,7 @@ use super::subscribers::Subscriber;
 use super::tuning::SMALL;
 use super::versions::PROTOCOL_BEFORE_HOLDS;
 use super::writers::Writer;
+use departures::Departure;
 use firing::FaultEnd;
 
 /// The tick at which faults end.
@@ -82,6 +84,8 @@ pub(super) struct World {
     payers: Vec<Payer>,
     /// Only a run with a ledger has these.
     buyers: Option<Buyers>,
+    /// How nodes leave the cluster, in a run in which they do.
+    departure: Option<Departure>,
     /// Only a run with plans has these.
     subscribers: Vec<Subscriber>,
     /// Only a run with early replies has these.
@@ -165,6 +169,7 @@ impl World {
             callers: None,
             payers: Vec::new(),
             buyers: None,
+            departure: None,
             subscribers: Vec::new(),
             writers: Vec::new(),
             writes: Vec::new(),
@@ -261,6 +266,9 @@ impl World {
         let started = self.nodes[node].start(&self.network, &self.now, &self.oracle);
         self.note(&[5, node as u64], || format!("node {node} starts"));
         self.oracle.lock().unwrap().require(started);
+        if self.departure.is_some() {
+            self.keep_standing(node);
+        }
     }
 
     fn crash(&mut self, node: usize, down: u64) {
@@ -477,6 +485,9 @@ impl World {
             Some(why) => Err(why.clone()),
             None => Ok(()),
         };
+        if let Some(departure) = self.departure {
+            self.replace_nodes(departure);
+        }
         while self.tick < FAULTS_UNTIL && !self.is_broken() {
             self.step(clients, true);
         }
@@ -565,6 +576,8 @@ pub(super) enum Scenario {
     Bills,
     /// The same, while the memory is full from time to time.
     FullMemory,
+    /// The same while nodes are removed and replaced.
+    Departures,
     /// A split chain with a prepaid balance.
     Plans,
     /// The same with a member that knows no holds, so that they never begin.
@@ -580,6 +593,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
     let count = match scenario {
         Scenario::Shares | Scenario::Early => 1,
         Scenario::Outages | Scenario::Totals | Scenario::Bills | Scenario::FullMemory => 0,
+        Scenario::Departures => 0,
         Scenario::Plans | Scenario::PlansWithoutHolds => 0,
         _ => CLIENTS,
     };
@@ -591,6 +605,7 @@ pub(super) fn run(seed: u64, scenario: Scenario, is_verbose: bool) -> Report {
         Scenario::Totals => world.add_payers(seed),
         Scenario::Bills => world.add_buyers(seed),
         Scenario::FullMemory => world.add_buyers_short_of_memory(seed),
+        Scenario::Departures => world.add_departures(seed),
         Scenario::Early => world.add_writers(seed),
         Scenario::Plans => world.add_subscribers(seed),
         Scenario::PlansWithoutHolds => {

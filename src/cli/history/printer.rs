@@ -10,7 +10,7 @@ use crate::cli::{print_lines, text};
 use super::ListArgs;
 
 /// In CSV these columns come last, so that the others are where programs for 0.3.0 expect them.
-const LAST_COLUMNS: [&str; 3] = ["carried", "gaps", "estimated"];
+const LAST_COLUMNS: [&str; 4] = ["carried", "gaps", "estimated", "direction"];
 
 /// One row of a list: a customer, and the values of the other columns.
 pub(super) struct Row<const N: usize> {
@@ -30,6 +30,7 @@ pub(super) struct Printer<'a, const N: usize> {
 
 fn plain(value: &Value) -> String {
     match value {
+        Value::Null => String::new(),
         Value::String(text) => text.clone(),
         Value::Array(gaps) => {
             let gap = |gap: &Value| {

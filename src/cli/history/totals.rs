@@ -11,7 +11,7 @@ use crate::cli::text::count;
 use super::printer::{Printer, Row, remark};
 use super::{INCOMPLETE, ListArgs, ListError, PAGE_TIME_MAX};
 
-const COLUMNS: [&str; 11] = [
+const COLUMNS: [&str; 12] = [
     "limit",
     "from",
     "to",
@@ -23,6 +23,7 @@ const COLUMNS: [&str; 11] = [
     "carried",
     "gaps",
     "estimated",
+    "direction",
 ];
 
 #[derive(Args)]
@@ -54,12 +55,14 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     let mut gaps = Vec::new();
     let mut warnings = Vec::new();
     let mut estimated_rows = 0;
+    let mut summary = GapSummary::default();
     let mut final_at = None;
     let mut expired_before = None;
     let (next_time, away) = loop {
         let (page, _): (TotalList, _) =
             list.customer.node.post_within("/v1/history/totals", &query, PAGE_TIME_MAX)?;
         estimated_rows += page.totals.iter().filter(|total| total.estimated > 0).count();
+        summary.add(&page.totals);
         printer.print(&page.attributes, page.totals.into_iter().map(row).collect())?;
         gaps.extend(page.gaps);
         final_at = final_at.or(page.final_at);
@@ -83,7 +86,10 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
             "reservations that nobody settled count at their estimates in {rows}: see `estimated`"
         ));
     }
-    for LimitGap { limit, gap: GapRow { from, to, cause } } in gaps {
+    if let Some(text) = summary.text().filter(|_| !is_polled) {
+        remark(&text);
+    }
+    for LimitGap { limit, gap: GapRow { from, to, cause, .. } } in gaps {
         remark(&format!(
             "{limit} has a gap from {from} to {to} ({cause}): customers without a row may have been served"
         ));
@@ -104,7 +110,47 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     Ok(INCOMPLETE)
 }
 
-fn row(total: TotalRow) -> Row<11> {
+/// How many rows have gaps of each direction.
+#[derive(Default)]
+struct GapSummary {
+    rows: u64,
+    too_low: u64,
+    too_high: u64,
+    both: u64,
+}
+
+impl GapSummary {
+    fn add(&mut self, totals: &[TotalRow]) {
+        self.rows += totals.len() as u64;
+        for direction in totals.iter().filter_map(direction) {
+            match direction {
+                "too_low" => self.too_low += 1,
+                "too_high" => self.too_high += 1,
+                _ => self.both += 1,
+            }
+        }
+    }
+
+    fn text(&self) -> Option<String> {
+        let Self { too_low, too_high, both, .. } = self;
+        let with_gaps = too_low + too_high + both;
+        let rows = count(self.rows, "row");
+        (with_gaps > 0).then(|| {
+            format!(
+                "gaps in {with_gaps} of {rows}: {too_low} can only be too low, {too_high} only too \
+                 high, and {both} either"
+            )
+        })
+    }
+}
+
+/// Older servers name no direction, so their gaps count for both.
+fn direction(total: &TotalRow) -> Option<&str> {
+    (!total.is_complete).then(|| total.direction.as_deref().unwrap_or("both"))
+}
+
+fn row(total: TotalRow) -> Row<12> {
+    let direction = direction(&total).into();
     let values = [
         total.limit.into(),
         total.from.into(),
@@ -117,6 +163,7 @@ fn row(total: TotalRow) -> Row<11> {
         total.carried.into(),
         json!(total.gaps),
         total.estimated.into(),
+        direction,
     ];
     Row { key: total.key, hash: total.hash, values }
 }

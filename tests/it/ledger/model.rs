@@ -214,10 +214,12 @@ fn expected<'a>(
     let mut most = 0;
     for entry in entries {
         let share = entry.share_of(span);
-        let is_in_gap = gaps.iter().any(|gap| gap.span.overlaps(entry.sent));
-        let slack = if is_in_gap { entry.units.abs() } else { 0 };
-        least += share.start() - slack;
-        most += share.end() + slack;
+        let slack_unless = |direction: &str| {
+            let mut excuses = gaps.iter().filter(|gap| gap.direction != direction);
+            if excuses.any(|gap| gap.span.overlaps(entry.sent)) { entry.units.abs() } else { 0 }
+        };
+        least += share.start() - slack_unless("too_high");
+        most += share.end() + slack_unless("too_low");
     }
     least..=most
 }
@@ -251,6 +253,9 @@ fn the_judge_excuses_only_what_a_gap_or_the_end_of_a_window_explains() {
     assert!(!accepts(&[row(0, 5, &[]), row(100, 7, &[])], &[]));
     assert!(!accepts(&[row(0, 58, &[gap(10)]), row(100, 7, &[])], &[gap(30)]));
     assert!(accepts(&[row(0, 58, &[gap(30)]), row(100, 7, &[])], &[]));
+    let mut too_low = gap(30);
+    too_low["direction"] = json!("too_low");
+    assert!(!accepts(&[row(0, 58, &[too_low]), row(100, 7, &[])], &[]));
     assert!(!accepts(&[row(0, 8, &[])], &[]));
     assert!(accepts(&[row(0, 8, &[])], &[gap(150)]));
 }

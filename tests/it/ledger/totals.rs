@@ -42,6 +42,8 @@ pub(super) struct Gap {
     #[serde(flatten)]
     pub(super) span: Span,
     pub(super) cause: String,
+    #[serde(default)]
+    pub(super) direction: String,
 }
 
 /// A gap for all customers of a limit.

@@ -15,7 +15,18 @@ const DAY: i64 = 86_400;
 #[test]
 #[ignore = "takes seconds; .ci/run runs it"]
 fn a_clock_that_is_a_day_ahead_moves_no_units_to_tomorrow() {
-    let Some(mut site) = Site::start("ledger-clock", Duration::from_millis(500)) else { return };
+    answer_a_day_ahead("ledger-clock", 0);
+}
+
+/// Regression: the next run did not know that the clock had dated these answers.
+#[test]
+#[ignore = "takes long; .ci/long runs it"]
+fn long_doubts_about_the_clock_outlast_a_stop() {
+    answer_a_day_ahead("ledger-clock-stop", 1);
+}
+
+fn answer_a_day_ahead(name: &str, restarts: usize) {
+    let Some(mut site) = Site::start(name, Duration::from_millis(500)) else { return };
     let noon = (site.clock.now().as_second() / DAY + 2) * DAY + DAY / 2;
     site.skip_to(jiff::Timestamp::from_second(noon).unwrap());
     let node = (site.fleet.leader() + 1) % NODES;
@@ -33,12 +44,17 @@ fn a_clock_that_is_a_day_ahead_moves_no_units_to_tomorrow() {
     site.fleet.set_clock(node, site.clock.ahead_seconds + DAY);
     site.fleet.restart(&[node]);
     (0..5).for_each(|_| check());
+    for _ in 0..restarts {
+        site.fleet.stop(node);
+        site.fleet.restart(&[node]);
+    }
     site.wires.around(node, Wire::Whole);
 
     let rows = site.fleet.until("all units are billed", |fleet| {
         let rows = Totals::read(fleet.seats[node].admin).rows;
         (rows.iter().map(|row| row.units).sum::<i64>() >= 6).then_some(rows)
     });
-    assert_eq!((rows.len(), rows[0].units), (1, 6), "{rows:?}");
+    // After a stop, tomorrow is in doubt too.
+    assert_eq!((rows.len(), rows[0].units), (1 + restarts, 6), "{rows:?}");
     assert!(rows[0].gaps.iter().any(|gap| gap.cause == "in_doubt"), "{rows:?}");
 }

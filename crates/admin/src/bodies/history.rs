@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use tollkeeper_engine::totals::Direction;
 use tollkeeper_service::observe::denial_spans::Denier;
 
 /// The body of a query about the history.
@@ -140,6 +141,9 @@ pub struct TotalRow {
     /// The part of its units that was reserved, and that nobody settled.
     #[serde(default)]
     pub estimated: i64,
+    /// The direction of all its gaps together. `None`: it has none.
+    #[serde(default)]
+    pub direction: Option<String>,
 }
 
 /// A time in which totals may lack units, or have too many.
@@ -151,6 +155,14 @@ pub struct GapRow {
     pub to: String,
     /// Why.
     pub cause: String,
+    /// Whether totals may be `too_low`, `too_high` or `both`.
+    #[serde(default = "unknown_direction")]
+    pub direction: String,
+}
+
+/// A server of 0.4.0 names no direction.
+fn unknown_direction() -> String {
+    Direction::Both.name().to_owned()
 }
 
 /// A gap in which customers of a limit may have been served who have no total.

@@ -268,6 +268,7 @@ fn gap_row(gap: Gap) -> GapRow {
         from: second_text(gap.span.from),
         to: second_text(gap.span.to.saturating_add(1)),
         cause: gap.cause.name().to_owned(),
+        direction: gap.cause.direction().name().to_owned(),
     }
 }
 

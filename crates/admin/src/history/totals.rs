@@ -7,7 +7,7 @@ use hyper::StatusCode;
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::hex;
 use tollkeeper_engine::key::{Key, KeySpace};
-use tollkeeper_engine::totals::{Customer, Gap, SeriesId, Total, sorted};
+use tollkeeper_engine::totals::{Customer, Direction, Gap, SeriesId, Total, sorted};
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_frontends::http::router::HttpRequest;
@@ -26,7 +26,7 @@ use super::{Scope, bad_cursor, time_text};
 const NAME_BYTES_MAX: usize = 512 << 10;
 
 /// A gap counts as so many bytes of a name.
-const GAP_BYTES: usize = 16;
+const GAP_BYTES: usize = 20;
 
 /// Where a page begins.
 #[derive(Clone, Copy, Default)]
@@ -234,7 +234,7 @@ fn rows(
             && series.keeps(*window, head.reached)
     };
     customer.totals.iter().filter(is_wanted).map(move |&Total { window, units }| {
-        let gaps: Vec<GapRow> = customer.gaps(window, series).into_iter().map(gap_row).collect();
+        let gaps = customer.gaps(window, series);
         TotalRow {
             id: format!("{id:016x}{:08x}{:08x}", window.opens_at, window.ends_at),
             limit: series.limit.clone(),
@@ -249,7 +249,8 @@ fn rows(
             carried: customer.carried(window),
             // A refund does not say which units it means.
             estimated: customer.estimated(window).min(units.max(0)),
-            gaps,
+            direction: Direction::of(&gaps).map(|direction| direction.name().to_owned()),
+            gaps: gaps.into_iter().map(gap_row).collect(),
         }
     })
 }
@@ -259,5 +260,6 @@ fn gap_row(Gap { cause, span }: Gap) -> GapRow {
         from: time_text(span.from),
         to: time_text(span.to.saturating_add(1)),
         cause: cause.name().to_owned(),
+        direction: cause.direction().name().to_owned(),
     }
 }

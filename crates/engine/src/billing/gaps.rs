@@ -47,6 +47,7 @@ impl Totals {
                 self.note_gap(concerned, gap, now, &allowance);
             }
             Note::Account => allowance.is_for_account = true,
+            Note::Standing(node, standing) => self.set_standing(node, standing),
             Note::Away(node, None) => _ = lock(&self.head).away.remove(&node),
             Note::Away(node, Some(since)) => {
                 let mut head = lock(&self.head);
@@ -187,6 +188,7 @@ impl Totals {
 
         // What a node of the old cluster owed is lost too.
         let away = core::mem::take(&mut head.away);
+        head.standings.clear();
         let unflushed = core::mem::take(&mut head.unflushed);
         let admitted_from = unflushed.values().flat_map(Unflushed::spans).map(|span| span.from);
         if let Some(since) = away.into_values().chain(admitted_from).min() {

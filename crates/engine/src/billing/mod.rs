@@ -15,6 +15,7 @@
 mod booking;
 mod gaps;
 mod legacy;
+mod members;
 mod reserved;
 mod strict;
 
@@ -22,7 +23,7 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::ops::Deref;
 
-use crate::charge::LimitId;
+use crate::charge::{Charge, LimitId};
 use crate::key::Key;
 use crate::kinds::Period;
 use crate::sync::{AtomicBool, AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
@@ -112,6 +113,12 @@ impl Totals {
     pub fn series_of(&self, limit: LimitId) -> Option<SeriesId> {
         let id = self.kept.get(usize::from(limit.0))?.load(Ordering::Relaxed);
         (id != NOT_KEPT).then_some(SeriesId(id))
+    }
+
+    /// Whether the limit of any of these charges has totals.
+    #[cold]
+    pub fn keeps_any(&self, charges: &[Charge]) -> bool {
+        charges.iter().any(|charge| self.series_of(charge.limit).is_some())
     }
 
     /// Whether a limit has totals that [exports list](crate::totals::Series::is_listed).
@@ -318,6 +325,7 @@ fn forget_old_series(head: &mut SavedTotals, now: u32) {
     // A snapshot stores the nodes that are away only if there is a series.
     if head.series.is_empty() {
         head.away.clear();
+        head.standings.clear();
     }
 }
 

@@ -160,7 +160,7 @@ impl Correction {
             }
             Self::Refund(..) | Self::Revoke(..) => {
                 ledger.stats.count_unrefunded(&charges);
-                Cause::InDoubt
+                Cause::MaybeUnrefunded
             }
             // Permits and reservations end with their leases.
             Self::Release(_) | Self::Cancel(..) => Cause::InDoubt,

@@ -204,6 +204,7 @@ impl Local {
     /// Takes all debts, for [`Local::resume`] in the next run. Nothing may be awaited or being
     /// paid.
     pub fn take_debts(&mut self, totals: &Totals) -> Vec<Group> {
+        self.ledger.doubt_machine();
         let may_charge = true;
         let mut groups = Vec::new();
         loop {

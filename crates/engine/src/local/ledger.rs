@@ -41,8 +41,6 @@ pub(super) struct Ledger {
     dated_by_machine: BTreeMap<Concerned, Span>,
     /// The names of customers whose totals have none, with the parts that they show.
     names: BTreeMap<Key, (u16, Vec<u8>)>,
-    /// The latest [`Note::Away`] for each node.
-    away: BTreeMap<u64, Option<u32>>,
 }
 
 /// The charges that have calendar windows.
@@ -58,7 +56,8 @@ impl Ledger {
         let cause = match reason {
             // The gap was recorded where the counter was refused.
             Uncharged::NoCapacity => return,
-            Uncharged::Retried | Uncharged::UnknownOutcome => Cause::InDoubt,
+            Uncharged::Retried => Cause::InDoubt,
+            Uncharged::UnknownOutcome => Cause::MaybeUncharged,
             _ => Cause::Uncounted,
         };
         self.note_gap(charges, Gap { cause, span });
@@ -67,6 +66,13 @@ impl Ledger {
     /// Gives a gap to the totals that these charges would have reached at any time in it.
     pub(super) fn note_gap(&mut self, charges: &[Charge], gap: Gap) {
         for charge in in_calendar(charges) {
+            // The log may have charged another link or window, whose total is then too high.
+            let may_be_elsewhere = charge.on.link().is_some()
+                || Window::at(charge, gap.span.from) != Window::at(charge, gap.span.to);
+            let gap = match gap.cause {
+                Cause::MaybeUncharged if may_be_elsewhere => Gap { cause: Cause::InDoubt, ..gap },
+                _ => gap,
+            };
             self.owe(Note::Gap(Concerned::by(charge, gap.span.from), gap));
             // The log refuses a charge once both of its windows are over.
             let total = Window::at(charge, gap.span.to).map(|window| (charge.key, window));
@@ -75,6 +81,7 @@ impl Ledger {
     }
 
     pub(super) fn note_dated_by_machine(&mut self, charges: &[Charge], span: Span) {
+        self.note_debt(charges, span);
         for charge in in_calendar(charges) {
             for second in [span.from, span.to] {
                 let has_capacity = self.dated_by_machine.len() < GAPS_MAX;
@@ -96,6 +103,13 @@ impl Ledger {
                 let span = Span { from: from.min(now), to: now };
                 self.owe(Note::Gap(concerned, Gap { cause: Cause::InDoubt, span }));
             }
+        }
+    }
+
+    /// Leaves gaps, because this run ends before it could check the machine's clock.
+    pub(super) fn doubt_machine(&mut self) {
+        for (concerned, span) in core::mem::take(&mut self.dated_by_machine) {
+            self.owe(Note::Gap(concerned, Gap { cause: Cause::InDoubt, span }));
         }
     }
 
@@ -123,7 +137,8 @@ impl Ledger {
             Note::Mark(limit, span) => {
                 self.owe(Note::Gap(Concerned::all(limit), Gap { cause: Cause::Unknown, span }))
             }
-            Note::Away(node, since) => _ = self.away.insert(node, since),
+            // These would be out of date when the log takes them.
+            Note::Away(..) | Note::Standing(..) => {}
             Note::Name { .. } | Note::Erase(_) | Note::Account => {}
         }
     }
@@ -147,10 +162,7 @@ impl Ledger {
     }
 
     pub(super) fn has_notes(&self) -> bool {
-        self.has_gaps()
-            || !self.names.is_empty()
-            || !self.away.is_empty()
-            || !self.dated_by_machine.is_empty()
+        self.has_gaps() || !self.names.is_empty() || !self.dated_by_machine.is_empty()
     }
 
     /// Encodes gaps into `notes` and forgets them, until `notes` is full.
@@ -165,6 +177,7 @@ impl Ledger {
             if totals.has_old_rules() {
                 Note::Mark(concerned.limit, span).encode(notes);
             } else {
+                let cause = if totals.has_format_7() { cause } else { cause.in_format_6() };
                 Note::Gap(concerned, Gap { cause, span }).encode(notes);
             }
         }
@@ -172,14 +185,10 @@ impl Ledger {
 
     /// Like [`Ledger::take_gaps`], for the notes that must follow all gaps and charges.
     pub(super) fn take_last_notes(&mut self, notes: &mut Vec<u8>) {
-        while notes.len() < NOTES_BYTES_MAX {
-            if let Some((node, since)) = self.away.pop_first() {
-                Note::Away(node, since).encode(notes);
-            } else if let Some((key, (shown, name))) = self.names.pop_first() {
-                Note::Name { key, shown, name: &name }.encode(notes);
-            } else {
-                break;
-            }
+        while notes.len() < NOTES_BYTES_MAX
+            && let Some((key, (shown, name))) = self.names.pop_first()
+        {
+            Note::Name { key, shown, name: &name }.encode(notes);
         }
     }
 }

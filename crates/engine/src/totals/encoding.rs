@@ -28,6 +28,7 @@ use super::gap::{Cause, Gap, Gaps, Span};
 use super::legacy::MARKS_MAX;
 use super::note::{Concerned, Note};
 use super::series::{Series, SeriesId, SeriesRecord};
+use super::standing::{Duty, Standing};
 use super::unflushed::{SPANS_MAX, Unflushed};
 use super::window::Window;
 use super::{NAME_BYTES_MAX, PAGES, SavedTotals, page_of};
@@ -39,6 +40,7 @@ const TAG_ERASE: u8 = 3;
 const TAG_GAP: u8 = 4;
 const TAG_ACCOUNT: u8 = 5;
 const TAG_AWAY: u8 = 6;
+const TAG_STANDING: u8 = 7;
 
 impl<'a> Note<'a> {
     /// Appends the note: a byte for its kind, and then its fields.
@@ -70,6 +72,10 @@ impl<'a> Note<'a> {
                 }
             }
             Self::Account => out.push(TAG_ACCOUNT),
+            Self::Standing(node, standing) => {
+                out.push(TAG_STANDING);
+                standing.encode(node, out);
+            }
             Self::Away(node, since) => {
                 out.push(TAG_AWAY);
                 out.extend(node.to_le_bytes());
@@ -99,6 +105,7 @@ impl<'a> Note<'a> {
                 Self::Gap(Concerned { limit, total }, gap)
             }
             [TAG_ACCOUNT] => Self::Account,
+            [TAG_STANDING] => Self::Standing(take_word(bytes)?, Standing::decode(bytes)?),
             [TAG_AWAY] => Self::Away(take_word(bytes)?, take_optional(bytes)?),
             _ => return None,
         })
@@ -185,6 +192,12 @@ impl SavedTotals {
             Some((HolderId(take_word(bytes)?), Unflushed::decode(bytes)?))
         })?;
         self.unflushed.extend(holders);
+        Some(())
+    }
+
+    /// Reads the standing of one member.
+    pub fn decode_standing(&mut self, bytes: &mut &[u8]) -> Option<()> {
+        self.standings.insert(take_word(bytes)?, Standing::decode(bytes)?);
         Some(())
     }
 
@@ -303,6 +316,35 @@ impl Customer {
             out.extend(carried.to_le_bytes());
             put_gaps(gaps.all(), out);
         }
+    }
+}
+
+impl Standing {
+    /// Appends the number of its node, and the standing.
+    pub fn encode(&self, node: u64, out: &mut Vec<u8>) {
+        out.extend(node.to_le_bytes());
+        put_numbers(&[self.since], out);
+        match self.duty {
+            Duty::Serving => out.push(0),
+            Duty::Leaving => out.push(1),
+            Duty::Left => out.push(2),
+            Duty::Stopped(run) => {
+                out.push(3);
+                out.extend(run.to_le_bytes());
+            }
+        }
+    }
+
+    fn decode(bytes: &mut &[u8]) -> Option<Self> {
+        let since = take_number(bytes)?;
+        let duty = match take(bytes)? {
+            [0] => Duty::Serving,
+            [1] => Duty::Leaving,
+            [2] => Duty::Left,
+            [3] => Duty::Stopped(take_word(bytes)?),
+            _ => return None,
+        };
+        Some(Self { since, duty })
     }
 }
 

@@ -80,11 +80,43 @@ pub enum Cause {
     NodeLost = 10,
     /// The limit counted another meter than the one of the row.
     OtherMeter = 11,
+    /// As [`Cause::InDoubt`], for an allowed request that the log may not have charged.
+    MaybeUncharged = 12,
+    /// As [`Cause::InDoubt`], for a denied request that the log may have charged.
+    MaybeUnrefunded = 13,
+}
+
+/// How a total may differ from what callers were told.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// It may lack units, so a bill can only favour the customer.
+    TooLow,
+    /// It may have too many units.
+    TooHigh,
+    /// It may be too low or too high.
+    Both,
+}
+
+impl Direction {
+    /// The direction of a total with these gaps. `None`: there are none.
+    pub fn of(gaps: &[Gap]) -> Option<Self> {
+        let directions = gaps.iter().map(|gap| gap.cause.direction());
+        directions.reduce(|one, other| if one == other { one } else { Self::Both })
+    }
+
+    /// Its word in exports.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::TooLow => "too_low",
+            Self::TooHigh => "too_high",
+            Self::Both => "both",
+        }
+    }
 }
 
 impl Cause {
     /// All causes with their words in exports, in the order of their numbers.
-    pub const ALL: [(Self, &'static str); 12] = [
+    pub const ALL: [(Self, &'static str); 14] = [
         (Self::Unknown, "unknown"),
         (Self::NoCapacity, "no_room"),
         (Self::WriteOff, "write_off"),
@@ -97,7 +129,37 @@ impl Cause {
         (Self::InDoubt, "in_doubt"),
         (Self::NodeLost, "node_lost"),
         (Self::OtherMeter, "other_meter"),
+        (Self::MaybeUncharged, "in_doubt"),
+        (Self::MaybeUnrefunded, "in_doubt"),
     ];
+
+    /// How its gap may have changed a total. Whatever can lose a refund can make one too high.
+    pub const fn direction(self) -> Direction {
+        match self {
+            Self::NoCapacity
+            | Self::WriteOff
+            | Self::Off
+            | Self::Shadow
+            | Self::NotKept
+            | Self::Uncounted
+            | Self::MaybeUncharged => Direction::TooLow,
+            Self::MaybeUnrefunded => Direction::TooHigh,
+            Self::Unknown
+            | Self::Restore
+            | Self::Crash
+            | Self::InDoubt
+            | Self::NodeLost
+            | Self::OtherMeter => Direction::Both,
+        }
+    }
+
+    /// The cause that stands for it in data format 6.
+    pub(crate) const fn in_format_6(self) -> Self {
+        match self {
+            Self::MaybeUncharged | Self::MaybeUnrefunded => Self::InDoubt,
+            known => known,
+        }
+    }
 
     /// Its word in exports.
     pub const fn name(self) -> &'static str {

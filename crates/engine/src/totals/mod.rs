@@ -17,6 +17,7 @@ mod headroom;
 mod legacy;
 mod note;
 mod series;
+mod standing;
 mod unflushed;
 mod window;
 
@@ -33,10 +34,11 @@ use crate::sip::Sip;
 use crate::time::{SECOND, UtcTime};
 
 pub use customer::{Booking, Customer, Origins, Remark, Total};
-pub use gap::{Cause, Gap, Gaps, Span};
+pub use gap::{Cause, Direction, Gap, Gaps, Span};
 pub use headroom::{ApiMemory, ApiSums, has_capacity_everywhere};
 pub use note::{Concerned, Note};
 pub use series::{KeptLimit, Series, SeriesId, SeriesRecord};
+pub use standing::{Duty, Standing};
 pub use unflushed::Unflushed;
 pub use window::Window;
 
@@ -133,6 +135,8 @@ pub struct SavedTotals {
     pub is_restored: bool,
     /// Since when each node that was out of contact may owe the log.
     pub away: BTreeMap<u64, u32>,
+    /// What is known about the debts of each member, from data format 7 on.
+    pub standings: BTreeMap<u64, Standing>,
     /// When each holder may have admitted units that it has not flushed.
     pub unflushed: BTreeMap<HolderId, Unflushed>,
     /// The pages that have customers, by their numbers.
@@ -172,6 +176,9 @@ impl SavedTotals {
             if customer.has_origins() {
                 sum = sum.wrapping_add(hash_of(&|out| customer.encode_origins(*key, out)));
             }
+        }
+        for (node, standing) in &self.standings {
+            sum = sum.wrapping_add(hash_of(&|out| standing.encode(*node, out)));
         }
         if self.has_additions() {
             sum = sum.wrapping_add(hash_of(&|out| self.encode_additions(out)));

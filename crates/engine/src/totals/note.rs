@@ -7,6 +7,7 @@ use crate::charge::{Charge, LimitId};
 use crate::key::Key;
 
 use super::gap::{Gap, Span};
+use super::standing::Standing;
 use super::window::Window;
 
 /// The totals that a gap concerns.
@@ -55,4 +56,6 @@ pub enum Note<'a> {
     /// A node may have answered by itself since this second. `None`: it owes nothing for that any
     /// more.
     Away(u64, Option<u32>),
+    /// The new standing of a member. It needs data format 7.
+    Standing(u64, Standing),
 }

@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use crate::charge::LimitId;
 use crate::key::Key;
 
-use super::gap::{Cause, Gap, Gaps, Span};
+use super::gap::{Cause, Direction, Gap, Gaps, Span};
 use super::window::Window;
 use super::{FINAL_AFTER, UNLISTED_KEEP};
 
@@ -151,7 +151,8 @@ impl Series {
     pub fn gaps_of_absent(&self) -> impl Iterator<Item = Gap> {
         let SeriesRecord { gaps, refused_strangers, refused, .. } = &self.record;
         let marked = self.marks.iter().map(|span| Gap { cause: Cause::Unknown, span: *span });
-        [gaps, refused_strangers, refused].into_iter().flat_map(Gaps::all).copied().chain(marked)
+        let all = [gaps, refused_strangers, refused].into_iter().flat_map(Gaps::all).copied();
+        all.filter(|gap| gap.cause.direction() != Direction::TooHigh).chain(marked)
     }
 
     /// Records what must stay true of the existing totals once the policy replaces this series by

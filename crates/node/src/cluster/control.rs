@@ -196,6 +196,14 @@ impl Peers for ClusterLink {
         self.node.presence()
     }
 
+    fn run_of(&self, node: u64) -> Option<u64> {
+        self.node.run_of(node)
+    }
+
+    fn is_removed(&self) -> bool {
+        self.node.is_removed()
+    }
+
     fn is_in_contact(&self) -> bool {
         self.node.is_in_contact()
     }
@@ -375,7 +383,14 @@ impl ClusterControl for ClusterLink {
     }
 
     fn remove(&self, node: u64) -> ClusterFuture<()> {
-        self.on_cluster_thread(|running| async move { Ok(running.remove(node).await?) })
+        let service = Arc::clone(&self.service);
+        self.on_cluster_thread(|running| async move {
+            let has_other_voter = running.raft.voter_ids().any(|voter| voter != node);
+            if has_other_voter && running.must_lead().is_ok() {
+                service.ask_to_leave(node).await;
+            }
+            Ok(running.remove(node).await?)
+        })
     }
 
     fn transfer(&self, to: Option<u64>) -> ClusterFuture<u64> {

@@ -1,74 +1,138 @@
-//! Notices members that may owe the log something, and never pay.
+//! Notices members that may owe the log something, and do not pay.
 //!
-//! A node that is out of contact may answer by itself, and only its own disk knows. So the leader
-//! notes in the log that it is away. The node takes that back once it has returned and paid. If it
-//! is removed before, all totals get a gap for the time of its absence.
-//!
-//! A node *owes* the log the units that it has allowed without it, and *pays* by sending them
-//! (`debts.rs`).
-//!
-//! - A *total* is a customer's usage in one window, for billing. Only *kept* limits, those with
-//!   `keep`, have totals (`engine::totals`).
-//! - A *gap* marks a span of time for which a total may be wrong.
+//! A node that is out of contact may answer by itself, and only its own disk knows (`debts.rs`). So
+//! the leader notes in the log that it is *away*, and exports name it. The node takes that back once
+//! it has returned and paid. A node that has stopped in order is not away (`standing.rs`).
 
 use std::collections::BTreeMap;
 
-use tollkeeper_engine::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
+use tollkeeper_engine::group::Group;
+use tollkeeper_engine::totals::{Cause, Concerned, Gap, Note, Span, Standing, seconds_of};
 
-use crate::{Service, lock};
+use crate::{Consensus, Service, lock};
 
 use super::debts::is_well;
+use super::standing::{has_restarted, undecided_secs};
 
-/// How long a node may have been out of contact before the others miss it, in seconds.
+/// How long a node without a standing may have been out of contact before it is missed, in seconds.
 const NOTICED_WITHIN_SECS: u32 = 10;
 
+/// A connected node is missed if it has not renewed its standing for this many seconds.
+const SILENT_SECS_MAX: u32 = 60;
+
+/// After this many looks, a node without a connection is away.
+const ABSENT_LOOKS: u32 = 2;
+
+/// The same for a connected node. It needs time to renew its standing after a start, or after a
+/// step of the clock.
+const SILENT_LOOKS: u32 = 5;
+
+/// A member that this node misses.
+#[derive(Clone, Copy)]
+pub(super) struct Missed {
+    /// The second from which it may owe something.
+    since: u32,
+    /// In how many looks in a row it was missed.
+    looks: u32,
+}
+
 impl Service {
-    /// Looks which members are away. Call it about once a second.
+    /// Looks which members are away, and tends this node's standing. Call it about once a second.
     pub fn watch_absences(&self) {
         let totals = self.state.totals();
         let Some(log) = self.log().filter(|_| totals.is_in_use() && !totals.has_old_rules()) else {
             return;
         };
-        let now = seconds_of(self.now().calendar());
+        self.tend_standing(log);
+
+        let head = totals.lock_head();
+        let away = head.away.clone();
+        let standings = head.standings.clone();
+        drop(head);
         let presence = log.presence();
-        let missed = self.missed_twice(&presence, now);
+        let missed = self.missed_for_long(log, &presence, &standings);
         if !is_well(log) {
             return;
         }
 
-        let away = totals.lock_head().away.clone();
         if away.contains_key(&log.node()) && self.totals_at_risk().is_empty() {
-            self.note(Note::Away(log.node(), None));
+            self.send_notes(log, &[Note::Away(log.node(), None)]);
         }
         if log.other_leader().is_some() {
             return;
         }
 
-        // The rest is the leader's task: nodes that have gone away, and then those that were
-        // removed.
+        // The rest is the leader's task.
         for (node, since) in missed.into_iter().filter(|(node, _)| !away.contains_key(node)) {
-            self.note(Note::Away(node, Some(since.saturating_sub(NOTICED_WITHIN_SECS))));
+            self.send_notes(log, &[Note::Away(node, Some(since))]);
         }
-        for (node, since) in away.into_iter().filter(|(node, _)| !presence.contains_key(node)) {
-            let gap = Gap { cause: Cause::NodeLost, span: Span { from: since.min(now), to: now } };
-            for (_, limit) in
-                self.loaded().policy.api_limits().filter(|(_, limit)| limit.keep.is_some())
-            {
-                self.note(Note::Gap(Concerned::all(limit.id), gap));
+        if standings.keys().ne(presence.keys()) && !standings.is_empty() {
+            // Any entry makes the totals follow the members.
+            log.perform_without_reply(&Group::default(), self.loaded().policy.log_version());
+        }
+        for (node, since) in away {
+            if !presence.contains_key(&node) && !standings.contains_key(&node) {
+                self.note_lost_node(log, node, since);
             }
-            self.note(Note::Away(node, None));
         }
     }
 
-    /// The nodes that were absent at the last look and have not returned, each with the second of
-    /// calendar time at which it was first missed.
-    fn missed_twice(&self, presence: &BTreeMap<u64, bool>, now: u32) -> BTreeMap<u64, u32> {
-        let mut absent_since = lock(&self.check.absent_since);
-        let mut missed = core::mem::take(&mut *absent_since);
-        missed.retain(|node, _| presence.get(node) != Some(&true));
-        for (node, _) in presence.iter().filter(|(_, is_present)| !**is_present) {
-            absent_since.insert(*node, missed.get(node).copied().unwrap_or(now));
+    /// Leaves the gap for a node that was removed without a standing, as beside a member of 0.4.0.
+    fn note_lost_node(&self, log: &dyn Consensus, node: u64, since: u32) {
+        let now = seconds_of(self.now().calendar());
+        let gap = Gap { cause: Cause::NodeLost, span: Span { from: since.min(now), to: now } };
+
+        let mut notes = Vec::new();
+        for (_, limit) in
+            self.loaded().policy.api_limits().filter(|(_, limit)| limit.keep.is_some())
+        {
+            notes.push(Note::Gap(Concerned::all(limit.id), gap));
         }
-        missed
+        notes.push(Note::Away(node, None));
+        self.send_notes(log, &notes);
+    }
+
+    /// The nodes that count as away, each with the second from which it may owe something.
+    fn missed_for_long(
+        &self,
+        log: &dyn Consensus,
+        presence: &BTreeMap<u64, bool>,
+        standings: &BTreeMap<u64, Standing>,
+    ) -> BTreeMap<u64, u32> {
+        let reached = self.state.totals().lock_head().reached;
+        let silent_before = reached.saturating_sub(SILENT_SECS_MAX + undecided_secs(log));
+        let unnoticed_since = seconds_of(self.now().calendar()).saturating_sub(NOTICED_WITHIN_SECS);
+        let mut missed = lock(&self.check.missed);
+        let earlier = core::mem::take(&mut *missed);
+
+        let mut away = BTreeMap::new();
+        for (&node, &is_present) in presence {
+            let standing = standings.get(&node);
+            let is_missed = match standing {
+                Some(known) if known.duty.is_over() => has_restarted(log, node, *known),
+                Some(known) => !is_present || known.since < silent_before,
+                None => !is_present,
+            };
+            if !is_missed {
+                continue;
+            }
+
+            let first = Missed { since: unnoticed_since, looks: 0 };
+            let before = earlier.get(&node).unwrap_or(&first);
+            let since = standing.map_or(before.since, |known| known.since);
+            let looks = before.looks.saturating_add(1);
+            missed.insert(node, Missed { since, looks });
+            if looks >= if is_present { SILENT_LOOKS } else { ABSENT_LOOKS } {
+                away.insert(node, since);
+            }
+        }
+
+        // Without standings, only this tells of a node that was removed right after it was missed.
+        for (node, before) in earlier {
+            if standings.is_empty() && !presence.contains_key(&node) {
+                away.insert(node, before.since);
+            }
+        }
+        away
     }
 }

@@ -235,7 +235,12 @@ impl Answered {
                 Logged::Repeated => charge.effect == Effect::Shadow,
                 _ => false,
             };
-            return (is_counted || is_lost).then_some(Cause::InDoubt);
+            let cause = if self.told == Some(Verdict::Deny) {
+                Cause::MaybeUnrefunded
+            } else {
+                Cause::InDoubt
+            };
+            return (is_counted || is_lost).then_some(cause);
         }
         if self.told == Some(Verdict::Deny) && has_id {
             // This is a debt, and each try of a denied request may bill it.
@@ -356,6 +361,16 @@ impl Answered {
             }
         }
 
+        // What has passed uncounted leaves a gap in its own window, and must not raise the next one.
+        for charge in self.kept.iter().filter(|_| !self.is_reservation()) {
+            if self.is_charged_later(charge, given)
+                && self.cause_of_gap(charge, Logged::Charged(*given)) == Some(Cause::Uncounted)
+            {
+                let links = self.charges.iter().filter(|other| are_linked(other, charge));
+                moved.extend(links.map(|other| other.key));
+            }
+        }
+
         let mut refunded: Vec<Charge> = paid
             .into_iter()
             .filter(|charge| moved.contains(&charge.key) && has_units(charge))
@@ -387,6 +402,22 @@ impl Answered {
         }
     }
 
+    /// Whether the log may have charged a later window than that of the answer by the second
+    /// `charged_by`, and [`Answered::move_units`] does not undo that.
+    fn may_stay_in_later_window(
+        &self,
+        charge: &Charge,
+        logged: Logged<'_>,
+        charged_by: u32,
+    ) -> bool {
+        let may_stay = match logged {
+            Logged::Charged(_) => self.told != Some(Verdict::Allow) && charge.on.is_debt(),
+            Logged::Unknown => true,
+            _ => false,
+        };
+        may_stay && Window::at(charge, charged_by) > Window::at(charge, self.span.to)
+    }
+
     /// Queues the gaps of the request's totals. Returns whether there are any.
     fn note_gaps(&self, logged: Logged<'_>, local: &mut Local, now: Now) -> bool {
         let charged_by = match logged {
@@ -404,9 +435,18 @@ impl Answered {
                 && self
                     .by_machine
                     .is_some_and(|second| window_at(second) != window_at(self.span.to));
-            if let Some(cause) =
-                self.cause_of_gap(charge, logged).or(is_misplaced.then_some(Cause::InDoubt))
-            {
+            let cause = match self.cause_of_gap(charge, logged) {
+                _ if is_misplaced => Some(Cause::InDoubt),
+                None if self.command.id().is_some() => None,
+                None | Some(Cause::Uncounted)
+                    if self.may_stay_in_later_window(charge, logged, charged_by) =>
+                {
+                    Some(Cause::InDoubt)
+                }
+                cause => cause,
+            };
+            if let Some(cause) = cause {
+                let span = if cause == Cause::Uncounted { self.span } else { span };
                 local.note_gap(&[*charge], Gap { cause, span });
                 if let Some(second) = self.by_machine {
                     local.note_gap(&[*charge], Gap { cause, span: Span::at(second) });

@@ -365,6 +365,7 @@ fn submit<F: FnMut() -> Now>(
     let table = service.state.table();
     let pinned = table.pin();
     let mut chooser = Chooser::new(consensus, &service.state, &pinned, version, log_health);
+    chooser.is_closed = service.check.leave.is_closed();
 
     let mut group = core::mem::take(&mut requests.group);
     group.clear();

@@ -223,6 +223,14 @@ impl Service {
             return Fallback::Fail(Problem::BadId(SessionError::Reused));
         }
 
+        // A node that leaves could never bill what it admits.
+        let charges = requests.operands(index).charges;
+        if self.state.totals().keeps_any(charges)
+            && (self.check.leave.is_closed() || self.peers().is_removed())
+        {
+            return Fallback::Fail(problem);
+        }
+
         match problem {
             Problem::Undecided(Undecided::NoQuorum | Undecided::Slow)
                 if !is_report && let Some(answer) = self.emergencies().answer(handle.api()) =>
@@ -244,7 +252,6 @@ impl Service {
             _ => {}
         }
 
-        let charges = requests.operands(index).charges;
         let mut settings =
             charges.iter().map(|charge| requests.when_unavailable(loaded, index, charge));
         let may_decide = item.local.is_none();

@@ -41,6 +41,8 @@ mod corrections;
 
 mod debts;
 
+mod standing;
+
 mod absences;
 
 pub(super) mod retries;
@@ -101,8 +103,9 @@ pub(super) struct CheckPart {
     /// Hashes the request ids that callers choose.
     id_space: KeySpace,
     id_lifetimes: OnceLock<IdLifetimes>,
-    /// The second at which this node first missed each member that it misses.
-    absent_since: Mutex<BTreeMap<u64, u32>>,
+    /// The members that this node missed at its last look.
+    missed: Mutex<BTreeMap<u64, absences::Missed>>,
+    leave: standing::Leave,
 }
 
 impl CheckPart {
@@ -115,7 +118,8 @@ impl CheckPart {
             http_hold_max: OnceLock::new(),
             id_space: KeySpace::derive(seed, [&b"request id"[..]]),
             id_lifetimes: OnceLock::new(),
-            absent_since: Mutex::default(),
+            missed: Mutex::default(),
+            leave: standing::Leave::default(),
         }
     }
 }

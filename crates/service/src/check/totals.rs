@@ -24,7 +24,7 @@
 
 use tollkeeper_engine::allowance::Allowance;
 use tollkeeper_engine::chain::{are_linked, is_all_blocked};
-use tollkeeper_engine::charge::{Charge, Effect};
+use tollkeeper_engine::charge::{Amend, Charge, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::group::{Group, Outcome};
 use tollkeeper_engine::key::Key;
@@ -39,7 +39,7 @@ use tollkeeper_policy::{Handle, Limit, Scratch};
 use crate::{LoadedPolicy, Service};
 
 use super::decide::{Charged, Decider, WithRequest};
-use super::request::Requests;
+use super::request::{Operation, Requests};
 
 /// A gap that a limit's mode causes is widened to a multiple of this, so that few requests need a
 /// note. A request at second 130 gives the gap from 120 to 179.
@@ -369,8 +369,13 @@ impl Service {
                 loaded,
                 now: self.now(),
             };
+            // A refund that is left out makes a total too high.
+            let cause = match requests.items[index].operation {
+                Operation::Amend { amend: Amend::Refund { .. }, .. } => Cause::InDoubt,
+                _ => Cause::Off,
+            };
             for (limit, concerned) in handle.unbilled(part, &loaded.context(namer.now), scratch) {
-                self.note_gap_of_mode(&namer, 0, limit, concerned, Cause::Off);
+                self.note_gap_of_mode(&namer, 0, limit, concerned, cause);
             }
         });
     }

@@ -66,6 +66,8 @@ pub(super) struct Chooser<'a> {
     log_health: LogHealth,
     /// Whether the next request must bring the log a name for its totals.
     pub(super) brings_name: bool,
+    /// Whether this node leaves its cluster, and so might never hear what the log has billed.
+    pub(super) is_closed: bool,
 }
 
 impl<'a> Chooser<'a> {
@@ -87,6 +89,7 @@ impl<'a> Chooser<'a> {
             is_in_contact: None,
             log_health,
             brings_name: false,
+            is_closed: false,
         }
     }
 
@@ -108,6 +111,9 @@ impl<'a> Chooser<'a> {
         let command = requests.command(index);
         if item.deadline.is_some_and(|deadline| stamp.renew().time >= deadline) {
             return Err(Problem::Undecided(Undecided::Late));
+        }
+        if self.is_closed && self.state.totals().keeps_any(charges) {
+            return Err(Problem::Undecided(Undecided::Stopping));
         }
         if charges.len() > CHARGES_MAX {
             // Refused here, because no node could apply a command above `CHARGES_MAX`.

@@ -2,7 +2,7 @@
 //! sent during them. The model knows nothing of the log.
 
 use tollkeeper_engine::time::{Nanos, UtcTime};
-use tollkeeper_engine::totals::{Gap, Span, Window, seconds_of};
+use tollkeeper_engine::totals::{Direction, Gap, Span, Window, seconds_of};
 
 use crate::buyers::User;
 use crate::invariants::totals::WrongTotal;
@@ -62,18 +62,21 @@ impl Row {
         let mut most = 0;
         for entry in entries {
             let span = entry.span(skew);
-            let is_in_gap = self.gaps.iter().any(|gap| {
-                gap.span.from <= span.to.saturating_add(1)
-                    && span.from <= gap.span.to.saturating_add(1)
-            });
+            let is_excused_unless = |direction| {
+                self.gaps.iter().filter(|gap| gap.cause.direction() != direction).any(|gap| {
+                    gap.span.from <= span.to.saturating_add(1)
+                        && span.from <= gap.span.to.saturating_add(1)
+                })
+            };
             let may_count = entry.told != Told::No && span.within(self.window).is_some();
-            if entry.told == Told::Yes && Span::of(self.window).covers(span) && !is_in_gap {
-                least += entry.units;
-                most += entry.units;
-            } else if may_count || is_in_gap {
-                least += entry.units.min(0);
-                most += entry.units.max(0);
-            }
+            let must_count = entry.told == Told::Yes && Span::of(self.window).covers(span);
+            let is_open = may_count && !must_count;
+            let exact = if must_count { entry.units } else { 0 };
+
+            let may_be_less = is_open || is_excused_unless(Direction::TooHigh);
+            let may_be_more = is_open || is_excused_unless(Direction::TooLow);
+            least += if may_be_less { entry.units.min(0) } else { exact };
+            most += if may_be_more { entry.units.max(0) } else { exact };
         }
         match (least..=most).contains(&self.units) {
             true => Ok(()),

@@ -1,0 +1,65 @@
+//! Keeps a [`Standing`] for each member of a cluster, and leaves a gap when one is removed that may
+//! owe the log something. No way of removing a node avoids this, because applying the log does it.
+
+use crate::time::Now;
+use crate::totals::{Cause, Duty, Gap, SavedTotals, Span, Standing, seconds_of};
+
+use super::{Totals, lock};
+
+/// A node that can reach the leader hears of its removal within this many seconds.
+const TOLD_WITHIN_SECS: u32 = 5;
+
+impl Totals {
+    /// Notes who the members are at the entry with the time `now`. They may have changed at any
+    /// time since the second of the entry `before`.
+    pub fn follow_members(&self, members: &[u64], before: u32, now: Now) {
+        if !self.is_in_use() || !self.has_format_7() {
+            return;
+        }
+        let mut head = lock(&self.head);
+        // A snapshot stores standings only if there is a series.
+        if head.series.is_empty() {
+            return;
+        }
+
+        let now = seconds_of(now.calendar());
+        let first = Standing { since: if before == 0 { now } else { before }, duty: Duty::Serving };
+        for member in members {
+            let standing = head.standings.entry(*member).or_insert(first);
+            // A repair of the clock may have set the time back.
+            standing.since = standing.since.min(now);
+        }
+        while let Some(&node) = head.standings.keys().find(|node| !members.contains(node)) {
+            note_removal(&mut head, node, now);
+        }
+    }
+
+    pub(super) fn set_standing(&self, node: u64, standing: Standing) {
+        let mut head = lock(&self.head);
+        let Some(known) = head.standings.get_mut(&node) else { return };
+        // The leader's request may have crossed the node's own note.
+        if standing.duty == Duty::Leaving && known.duty != Duty::Serving {
+            return;
+        }
+
+        *known = standing;
+        if standing.duty.is_over() {
+            head.away.remove(&node);
+        }
+    }
+}
+
+fn note_removal(head: &mut SavedTotals, node: u64, now: u32) {
+    let open = head.standings.remove(&node).filter(|standing| !standing.duty.is_over());
+    let away = head.away.remove(&node);
+    let Some(since) = open.map(|standing| standing.since).into_iter().chain(away).min() else {
+        return;
+    };
+
+    let span = Span { from: since.min(now), to: now.saturating_add(TOLD_WITHIN_SECS) };
+    for series in head.series.values_mut() {
+        if series.ended_at.is_none_or(|ended_at| ended_at >= span.from) {
+            series.record.gaps.insert(Gap { cause: Cause::NodeLost, span });
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! What the log knows about the debts of one member of a cluster.
+//!
+//! A node that answers without the log *owes* it corrections, and only that node knows them. So the
+//! log must assume the worst for the time since the node last said that it owed nothing.
+
+/// Since when a member may owe the log something.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Standing {
+    /// It owes nothing for requests before this second.
+    pub since: u32,
+    /// Whether it can still run into debt.
+    pub duty: Duty,
+}
+
+/// Whether a member admits requests on limits that have totals.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Duty {
+    /// It admits them.
+    Serving,
+    /// The leader is about to remove it, and waits for its debts.
+    Leaving,
+    /// It owes nothing, admits nothing, and waits for its removal.
+    Left,
+    /// Its run with this number has stopped in order, and owed nothing.
+    Stopped(u64),
+}
+
+impl Duty {
+    /// Whether the node has said that it will owe nothing more.
+    pub const fn is_over(self) -> bool {
+        matches!(self, Self::Left | Self::Stopped(_))
+    }
+}

@@ -1,0 +1,210 @@
+//! Nodes are removed, replaced, and restarted on a full disk, while callers keep their ledger.
+
+use std::net::SocketAddr;
+use std::thread::sleep;
+use std::time::Duration;
+
+use serde_json::json;
+use tollkeeper_testkit::{Fleet, eventually, http, reserve, until};
+
+use super::callers::{Callers, Clock, POLICY, Reply, Work};
+use super::model::{Ledger, Told};
+use super::totals::Totals;
+use crate::wires::NODES;
+
+/// No request of these passes uncounted.
+const WORK: [Work; 6] = [
+    Work::Check("closed"),
+    Work::Check("local"),
+    Work::Check("memory"),
+    Work::Check("plan"),
+    Work::CheckWithId("local"),
+    Work::Report,
+];
+
+struct Shop {
+    fleet: Fleet,
+    http: Vec<SocketAddr>,
+    /// The present number of each node.
+    numbers: [u64; NODES],
+    ledger: Ledger,
+}
+
+impl Shop {
+    fn plan(name: &str) -> Fleet {
+        Fleet::plan(name, &format!("schema = 1{POLICY}"), NODES)
+            .with_flags(&["--election-timeout=500ms", "--answer-within=300ms"])
+    }
+
+    fn start(mut fleet: Fleet) -> Self {
+        let http = reserve(NODES);
+        for (node, address) in http.iter().enumerate() {
+            fleet.environment[node].push(("TOLLKEEPER_HTTP".to_owned(), address.to_string()));
+        }
+        Self { fleet: fleet.started(NODES), http, numbers: [1, 2, 3], ledger: Ledger::default() }
+    }
+
+    fn follower(&self) -> usize {
+        (self.fleet.leader() + 1) % NODES
+    }
+
+    fn under_load(&mut self, work: impl FnOnce(&mut Self)) {
+        let callers = Callers::start(&self.http, Clock::default(), &WORK);
+        until("a row", || !self.totals().rows.is_empty());
+        work(self);
+        self.ledger.entries.extend(callers.finish().entries);
+    }
+
+    /// Has a node allow requests without the log for some seconds.
+    fn run_into_debt(&mut self, node: usize, seconds: u64) {
+        let callers =
+            Callers::start(&self.http[node..=node], Clock::default(), &[Work::Check("local")]);
+        until("a debt", || self.fleet.node(node).metric("tollkeeper_local_units_open") > 0);
+        sleep(Duration::from_secs(seconds));
+        self.ledger.entries.extend(callers.finish().entries);
+    }
+
+    fn restart(&mut self, node: usize) {
+        self.fleet.stop(node);
+        self.fleet.nodes[node] = Some(self.fleet.start_as(node, self.numbers[node]).ready());
+        self.fleet.await_ready();
+    }
+
+    /// Replaces a node that has ended.
+    fn replace(&mut self, node: usize) {
+        std::fs::remove_dir_all(self.fleet.data(node)).unwrap();
+        let old = self.numbers[node].to_string();
+        self.numbers[node] += 10;
+        let new = self.numbers[node].to_string();
+
+        let starting = self.fleet.start_as(node, self.numbers[node]);
+        eventually(|| {
+            let output = self.fleet.at_leader(&["cluster", "replace", &old, &new]);
+            if output.code == 0 { Ok(()) } else { Err(output) }
+        });
+        self.fleet.nodes[node] = Some(starting.ready());
+        self.fleet.await_ready();
+    }
+
+    fn totals(&self) -> Totals {
+        Totals::read(self.fleet.seats[self.fleet.leader()].admin)
+    }
+
+    /// Waits until the totals agree with the ledger, and returns the causes of their gaps.
+    fn judge(&self) -> Vec<String> {
+        assert!(self.ledger.count(|entry| entry.told == Told::Yes) > 0);
+        let totals = eventually(|| {
+            let totals = self.totals();
+            let differences = self.ledger.differences(&totals);
+            if differences.is_empty() { Ok(totals) } else { Err(differences) }
+        });
+        totals.rows.into_iter().flat_map(|row| row.gaps).map(|gap| gap.cause).collect()
+    }
+
+    fn assert_no_gaps(&self) {
+        self.judge();
+        let mut rows = self.totals().rows;
+        rows.retain(|row| !row.gaps.is_empty());
+        assert_eq!(rows, []);
+    }
+}
+
+/// Regression: a removed node served on, and the rows that lacked its units said `complete`.
+#[test]
+#[ignore = "takes seconds; .ci/run runs it"]
+fn a_node_that_is_removed_settles_first_and_admits_nothing_more() {
+    let mut shop = Shop::start(Shop::plan("ledger-removal"));
+    let node = shop.follower();
+    let callers = Callers::start(&shop.http, Clock::default(), &WORK[..4]);
+    until("a row", || !shop.totals().rows.is_empty());
+    shop.fleet.at_leader(&["cluster", "remove", &shop.numbers[node].to_string()]).ok();
+
+    for path in ["/open", "/local", "/memory"] {
+        let body = json!({ "api": "bill", "method": "GET", "path": path, "attributes": { "account": "ada" } });
+        let reply = Reply::to(shop.http[node], "/v1/check", &body);
+        assert!(matches!(reply, Reply::DeniedAlone(_) | Reply::Unavailable), "{reply:?}");
+    }
+    shop.fleet.stop(node);
+    shop.ledger = callers.finish();
+    shop.assert_no_gaps();
+}
+
+/// Regression: each replacement gave all rows a gap.
+#[test]
+#[ignore = "takes long; .ci/long runs it"]
+fn long_planned_work_on_every_node_leaves_no_gap() {
+    let mut shop = Shop::start(Shop::plan("ledger-planned"));
+    shop.under_load(|shop| {
+        for node in 0..NODES {
+            until("answers from memory", || {
+                shop.fleet.node(node).metric_sum("tollkeeper_checks_from_memory_total") > 0
+            });
+            shop.restart(node);
+        }
+        for _ in 0..NODES {
+            let is_old = |node: &usize| shop.numbers[*node] <= NODES as u64;
+            let node = [shop.fleet.leader(), 0, 1, 2].into_iter().find(is_old).unwrap();
+            shop.fleet.stop(node);
+            // Long enough for the leader to miss it.
+            sleep(Duration::from_secs(3));
+            shop.replace(node);
+        }
+    });
+    shop.assert_no_gaps();
+    shop.fleet.assert_tables_are_equal();
+}
+
+/// Regression: the gap began when a leader missed the node, and there had been no leader.
+#[test]
+#[ignore = "takes long; .ci/long runs it"]
+fn long_answers_of_a_node_that_is_lost_without_witnesses_lie_in_its_gap() {
+    let mut shop = Shop::start(Shop::plan("ledger-lost"));
+    // Its orderly stop must not speak for its next run.
+    shop.under_load(|shop| shop.restart(0));
+    shop.fleet.at_leader(&["cluster", "snapshot"]).ok();
+    shop.fleet.kill(1);
+    shop.fleet.kill(2);
+    shop.run_into_debt(0, 15);
+    shop.fleet.kill(0);
+    shop.fleet.restart(&[1, 2]);
+    shop.replace(0);
+
+    assert!(shop.judge().contains(&"node_lost".to_owned()));
+    let close = shop.fleet.at_leader(&["history", "totals", "bill", "--csv"]).ok();
+    assert!(close.stdout.lines().any(|line| line.ends_with(",both")), "{close:?}");
+    assert!(close.stderr.contains("0 can only be too low"), "{close:?}");
+}
+
+/// Regression: a node could store neither its debts nor their gap.
+#[test]
+#[ignore = "takes long; .ci/long runs it"]
+fn long_debts_outlast_a_stop_and_a_crash_on_a_full_disk() {
+    let mut fleet = Shop::plan("ledger-full");
+    if !fleet.small_disks(64) {
+        return;
+    }
+    let mut shop = Shop::start(fleet);
+    shop.under_load(|_| ());
+
+    for is_orderly in [true, false] {
+        shop.fleet.stop(1);
+        shop.fleet.stop(2);
+        until("no leader", || http::get(shop.fleet.seats[0].admin, "/readyz").status != 200);
+        let fill = format!("! cat /dev/zero >{}/ballast 2>/dev/null", shop.fleet.data(0));
+        shop.fleet.namespaces[0].as_ref().unwrap().run(&fill);
+        shop.run_into_debt(0, 2);
+        if is_orderly {
+            // Its exit code may say that it could not close its log.
+            let daemon = shop.fleet.nodes[0].take().unwrap();
+            daemon.terminate();
+            let _ = daemon.wait();
+        } else {
+            shop.fleet.kill(0);
+        }
+
+        shop.fleet.clear_disk(0);
+        shop.fleet.restart(&[0, 1, 2]);
+        shop.fleet.await_ready();
+        assert_eq!(shop.judge().contains(&"node_lost".to_owned()), !is_orderly);
+    }
+}
