@@ -77,6 +77,7 @@ impl Debts {
             is_failing: false,
         };
         file.resume().await;
+        service.set_lasting_runtime(tokio::runtime::Handle::current());
         // A node that was leaving must be closed before its ports open.
         service.watch_absences();
 

@@ -51,7 +51,11 @@ impl Overtaken {
     }
 
     /// Waits for the outcomes of the requests, and acts on them.
-    pub(super) async fn follow(mut self, reply: GroupReply) {
+    pub(super) fn follow(self, reply: GroupReply) -> impl Future<Output = ()> {
+        Following(Some((self, reply))).run()
+    }
+
+    async fn await_outcomes(&mut self, reply: &mut GroupReply) {
         let performed = reply.await.unwrap_or(Err(Undecided::Unknown));
         self.reconcile(performed.as_ref().map(|applied| &applied.outcomes).map_err(|cause| *cause));
     }
@@ -76,7 +80,36 @@ impl Drop for Overtaken {
     }
 }
 
+/// A wait for outcomes on a frontend's thread. That thread ends with its last connection when the
+/// node stops, so the wait then moves to one that lasts.
+struct Following(Option<(Overtaken, GroupReply)>);
+
+impl Following {
+    async fn run(mut self) {
+        if let Some((overtaken, reply)) = &mut self.0 {
+            overtaken.await_outcomes(reply).await;
+        }
+        self.0 = None;
+    }
+}
+
+impl Drop for Following {
+    fn drop(&mut self) {
+        if let Some((mut overtaken, mut reply)) = self.0.take()
+            && let Some(runtime) = overtaken.service.check.local.lasting.get().cloned()
+        {
+            runtime.spawn(async move { overtaken.await_outcomes(&mut reply).await });
+        }
+    }
+}
+
 impl Service {
+    /// Names the runtime that waits for outcomes after the frontends have ended. Only the first call
+    /// counts.
+    pub fn set_lasting_runtime(&self, runtime: tokio::runtime::Handle) {
+        let _ = self.check.local.lasting.set(runtime);
+    }
+
     /// Acts on the answer to an item that is not on its way through the log.
     pub(super) fn settle(&self, mut answered: Answered, problem: Problem, now: Now) {
         let mut local = self.lock_debts();

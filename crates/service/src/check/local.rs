@@ -61,6 +61,8 @@ pub(super) struct LocalPart {
     pub(super) wake: Arc<Notify>,
     /// Wakes whoever notes debts on the disk.
     pub(super) in_debt: Notify,
+    /// A runtime that outlasts those of the frontends.
+    pub(super) lasting: OnceLock<tokio::runtime::Handle>,
     /// How long checks on the HTTP and Redis ports wait for the log.
     pub(super) answer_within: OnceLock<Nanos>,
 }
@@ -76,6 +78,7 @@ impl LocalPart {
             latest_nanos: AtomicU64::new(0),
             wake: Arc::default(),
             in_debt: Notify::new(),
+            lasting: OnceLock::new(),
             answer_within: OnceLock::new(),
         }
     }
