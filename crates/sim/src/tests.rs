@@ -340,7 +340,7 @@ fn full_memory_campaign() {
 /// A node that leaves has its units billed or covered by a gap, and planned work leaves no gap.
 #[test]
 fn departures_seeds() {
-    run_seeds(Scenario::Departures, tiered(1, 2, 100));
+    run_seeds(Scenario::Departures, tiered(1, 1, 100));
 }
 
 #[test]

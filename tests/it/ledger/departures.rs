@@ -115,7 +115,7 @@ impl Shop {
 fn a_node_that_is_removed_settles_first_and_admits_nothing_more() {
     let mut shop = Shop::start(Shop::plan("ledger-removal"));
     let node = shop.follower();
-    let callers = Callers::start(&shop.http, Clock::default(), &WORK[..4]);
+    let callers = Callers::start(&shop.http, Clock::default(), &WORK);
     until("a row", || !shop.totals().rows.is_empty());
     shop.fleet.at_leader(&["cluster", "remove", &shop.numbers[node].to_string()]).ok();
 

@@ -59,7 +59,7 @@ pub(super) struct Answered {
     told: Option<Verdict>,
     pub(super) admission: Option<Admission>,
     /// Whether its client will not send it again by itself.
-    is_last: bool,
+    pub(super) is_last: bool,
     /// From the request to its answer.
     pub(super) span: Span,
     /// The second of the answer by the machine's clock, if that is later and could not be followed.

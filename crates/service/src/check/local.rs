@@ -203,7 +203,15 @@ impl Service {
             Fallback::Pass => Some(Verdict::Allow),
             Fallback::Fail(_) => is_denied.then_some(Verdict::Deny),
         };
-        (fallback, Some(self.answered(requests, index, view.loaded, told, admission, now)))
+        let mut answered = self.answered(requests, index, view.loaded, told, admission, now);
+        // A closed node sends its callers to the others. If it watched for their earlier tries, it
+        // would never be free of debts.
+        if matches!(fallback, Fallback::Fail(Problem::Undecided(Undecided::Stopping)))
+            && self.check.leave.is_closed()
+        {
+            answered.is_last = false;
+        }
+        (fallback, Some(answered))
     }
 
     /// What answers an item that has this problem.
