@@ -241,6 +241,7 @@ fn start_member(
         };
         let thread = ClusterThread::start(parts, joined.members)?;
         control::connect(&service, &thread, &host, home, cluster.self_replaces);
+        thread.runtime.spawn(warn_of_removal(Arc::clone(&thread.node), Arc::clone(&service)));
         if cluster.self_replaces {
             thread.runtime.spawn(keep_seats(Arc::downgrade(&thread.node), identity));
             let retired = until_retired(Arc::clone(&thread.node));
@@ -254,6 +255,14 @@ fn start_member(
     let replay = std::thread::Builder::new().name("replay".to_owned());
     replay.spawn(|| drop(started.send(start()))).map_err(system("thread for the replay"))?;
     Ok((served, starting))
+}
+
+async fn warn_of_removal(node: Arc<ClusterNode>, service: Arc<Service>) {
+    node.removed().await;
+    if service.state().totals().is_in_use() {
+        let unbilled_units = service.local_stats().open;
+        logging::warn!(unbilled_units, "this node was removed, and denies limits with totals");
+    }
 }
 
 const _: () = assert!(ELECTION_TIMEOUT.as_nanos() == Timing::DEFAULT.election.as_nanos());

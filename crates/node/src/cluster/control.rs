@@ -22,6 +22,7 @@ use tollkeeper_engine::memory::Recall;
 use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_platform::clock::SystemClock;
+use tollkeeper_platform::logging;
 use tollkeeper_platform::metrics::cells::{ClusterStats, PeerStats};
 use tollkeeper_policy::{ChangeResult, OperatorChange, format_time, version_text};
 use tollkeeper_service::observe::activity::{Answer, DiskReport, HISTORY_TIME_MAX, PeerRequest};
@@ -386,8 +387,8 @@ impl ClusterControl for ClusterLink {
         let service = Arc::clone(&self.service);
         self.on_cluster_thread(|running| async move {
             let has_other_voter = running.raft.voter_ids().any(|voter| voter != node);
-            if has_other_voter && running.must_lead().is_ok() {
-                service.ask_to_leave(node).await;
+            if has_other_voter && running.must_lead().is_ok() && !service.ask_to_leave(node).await {
+                logging::warn!(node, "the node has not settled, so its removal leaves a gap");
             }
             Ok(running.remove(node).await?)
         })

@@ -17,7 +17,6 @@ use tokio::time::{sleep, timeout};
 use tollkeeper_engine::group::{Group, LogHealth};
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_engine::totals::{Duty, Note, Standing, seconds_of};
-use tollkeeper_platform::logging;
 
 use crate::{Consensus, Service};
 
@@ -45,7 +44,6 @@ pub(super) struct Leave {
     is_closed: AtomicBool,
     /// For how many looks the log has said that this node leaves.
     looks: AtomicU32,
-    has_logged_removal: AtomicBool,
 }
 
 impl Leave {
@@ -88,7 +86,7 @@ impl Service {
     /// Does what is due for this node's standing. One call is a *look*, and they are a second apart.
     pub(super) fn tend_standing(&self, log: &dyn Consensus) {
         if log.is_removed() {
-            return self.close_for_good();
+            return self.check.leave.is_closed.store(true, Ordering::Relaxed);
         }
         let Some(known) = self.standing_of(log.node()).filter(|_| !self.is_draining()) else {
             return;
@@ -120,17 +118,6 @@ impl Service {
             _ => return,
         };
         self.send_notes(log, &[Note::Standing(log.node(), next)]);
-    }
-
-    fn close_for_good(&self) {
-        let leave = &self.check.leave;
-        leave.is_closed.store(true, Ordering::Relaxed);
-        if !leave.has_logged_removal.swap(true, Ordering::Relaxed) {
-            logging::warn!(
-                unbilled_units = self.local_stats().open,
-                "this node was removed, and denies all requests on limits with totals: stop it"
-            );
-        }
     }
 
     /// Tells the log, as soon as that is possible, that this node runs again.
@@ -170,9 +157,10 @@ impl Service {
         }
     }
 
-    /// Has a node that is about to be removed close and pay its debts, and waits for that.
-    pub async fn ask_to_leave(&self, node: u64) {
-        let Some(log) = self.log() else { return };
+    /// Has a node that is about to be removed close and pay its debts, and waits for that. Returns
+    /// false if the node may still owe something.
+    pub async fn ask_to_leave(&self, node: u64) -> bool {
+        let Some(log) = self.log() else { return true };
         let open_standing = || {
             self.standing_of(node)
                 .filter(|known| !known.duty.is_over() || has_restarted(log, node, *known))
@@ -189,13 +177,7 @@ impl Service {
             }
         };
         let _ = timeout(LEAVE_TIME_MAX, left).await;
-
-        if open_standing().is_some() {
-            logging::warn!(
-                node,
-                "the node may owe the log units, so its removal leaves a gap in the totals"
-            );
-        }
+        open_standing().is_none()
     }
 }
 
