@@ -102,6 +102,7 @@ impl Debts {
         let _ = timeout(PAY_TIME_MAX, paid).await;
         self.payer.abort();
         let _ = self.payer.await;
+        self.service.give_up_outcomes().await;
         let _ = self.stop.send(());
         if timeout(STORE_TIME_MAX, self.keeper).await.is_err() {
             logging::error!("the disk does not answer, so what this node owes the log may be lost");

@@ -18,7 +18,7 @@ use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Now;
 use tollkeeper_engine::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
 
-use crate::{GroupReply, Service};
+use crate::{GroupReply, Service, lock};
 
 use super::answered::{Answered, Logged};
 use super::problem::Problem;
@@ -98,7 +98,9 @@ impl Drop for Following {
         if let Some((mut overtaken, mut reply)) = self.0.take()
             && let Some(runtime) = overtaken.service.check.local.lasting.get().cloned()
         {
-            runtime.spawn(async move { overtaken.await_outcomes(&mut reply).await });
+            let service = Arc::clone(&overtaken.service);
+            let wait = async move { overtaken.await_outcomes(&mut reply).await };
+            lock(&service.check.local.moved_waits).spawn_on(wait, &runtime);
         }
     }
 }
@@ -108,6 +110,12 @@ impl Service {
     /// counts.
     pub fn set_lasting_runtime(&self, runtime: tokio::runtime::Handle) {
         let _ = self.check.local.lasting.set(runtime);
+    }
+
+    /// Ends the waits on that runtime. Their outcomes count as unknown.
+    pub async fn give_up_outcomes(&self) {
+        let mut waits = core::mem::take(&mut *lock(&self.check.local.moved_waits));
+        waits.shutdown().await;
     }
 
     /// Acts on the answer to an item that is not on its way through the log.

@@ -63,6 +63,8 @@ pub(super) struct LocalPart {
     pub(super) in_debt: Notify,
     /// A runtime that outlasts those of the frontends.
     pub(super) lasting: OnceLock<tokio::runtime::Handle>,
+    /// The waits for outcomes that have moved there.
+    pub(super) moved_waits: Mutex<tokio::task::JoinSet<()>>,
     /// How long checks on the HTTP and Redis ports wait for the log.
     pub(super) answer_within: OnceLock<Nanos>,
 }
@@ -79,6 +81,7 @@ impl LocalPart {
             wake: Arc::default(),
             in_debt: Notify::new(),
             lasting: OnceLock::new(),
+            moved_waits: Mutex::default(),
             answer_within: OnceLock::new(),
         }
     }
