@@ -249,7 +249,7 @@ fn totals_say_what_is_estimated_and_a_settlement_who_has_paid() {
     assert!(table.stderr.contains("at their estimates in 1 row"), "{table:?}");
     assert!(!export("--limit plan").stderr.contains("estimates"));
     let csv = export(&format!("{close} --csv")).stdout;
-    assert!(csv.ends_with(",acme,0,,40\n"), "{csv}");
+    assert!(csv.ends_with(",acme,0,,40,\n"), "{csv}");
     assert!(console(&daemon, "subject").contains("47 requests, 40 of them estimated"));
 
     let polled = export(&format!("--limit overage --ended-after {month}-01 --json"));

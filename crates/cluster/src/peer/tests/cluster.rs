@@ -114,12 +114,15 @@ async fn cut_connections_lose_nothing() {
 async fn a_leader_that_falls_silent_is_replaced_and_comes_back() {
     let nodes = cluster().await;
     let lead = leader(&nodes).await;
+    // Only one node may stand, or a rival could depose the leader that the test writes to.
+    nodes.iter().for_each(|node| node.raft.runtime_config().elect(false));
     write(&nodes[lead], 0..100).await;
+    converge(&nodes.iter().collect::<Vec<_>>(), 100).await;
+
+    let next = (lead + 1) % 3;
     nodes[lead].net.mute(true);
-    let other = |lead| move |at: &usize| *at != lead;
-    let others: Vec<_> = (0..3).filter(other(lead)).collect();
-    until("another leader", || others.iter().any(|at| nodes[*at].raft.is_leader())).await;
-    let next = *others.iter().find(|at| nodes[**at].raft.is_leader()).unwrap();
+    nodes[next].raft.runtime_config().elect(true);
+    until("another leader", || nodes[next].raft.is_leader()).await;
     write(&nodes[next], 100..200).await;
     nodes[lead].net.mute(false);
     converge(&nodes.iter().collect::<Vec<_>>(), 200).await;
