@@ -103,7 +103,10 @@ impl<'a> Payments<'a> {
                 Fill::Level { used: ledger.used }
             }
             other if other.storage() == CounterStorage::None => Fill::Stateless,
-            _ => self.pinned.read(charge, now)?,
+            _ => {
+                self.pinned.table().reach(now);
+                self.pinned.read(charge, now)?
+            }
         };
         let fits = quota.fits(fill, cost);
         Ok(Reading { quota, fill, cost, fits, effect, max_delay: MaxDelay::NONE })

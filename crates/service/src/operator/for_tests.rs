@@ -32,7 +32,11 @@ impl Service {
         if self.now().utc.after(span).as_nanos() > WALL_NANOS_MAX {
             return Err(ForTestsError::TooLate);
         }
-        Ok(self.clock.advance(span).utc)
+
+        let now = self.clock.advance(span);
+        // Otherwise a peek right after a jump of years would be refused.
+        self.state.table().reach(now);
+        Ok(now.utc)
     }
 
     /// Forgets all counters and records. The clock goes to the start of the next minute, so that no test
