@@ -37,6 +37,11 @@ fn used(daemon: &Daemon, user: &str) -> u64 {
     report.json()[0]["limits"][0]["used"].as_u64().unwrap()
 }
 
+fn await_alarm_at_any(fleet: &Fleet, name: &str) -> String {
+    let alarm = |node| Some(fleet.status(node)?["alarms"][name].as_str()?.to_owned());
+    fleet.until(name, |fleet| fleet.running().into_iter().find_map(alarm))
+}
+
 fn snapshots(data: &str) -> Vec<PathBuf> {
     let paths = fs::read_dir(data).unwrap().map(|entry| entry.unwrap().path());
     let mut paths: Vec<_> =
@@ -108,7 +113,7 @@ fn a_node_starts_without_its_damaged_snapshot_if_the_log_has_the_rest_and_else_i
 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
-fn a_node_with_an_older_or_empty_disk_takes_no_part_and_all_say_so() {
+fn a_node_with_an_older_or_empty_disk_takes_no_part_and_raises_an_alarm() {
     let mut fleet = begin("repair-older", 0);
     let (data, old, new) = (fleet.data(2), fleet.data(8), fleet.data(9));
     fleet.stop(2);
@@ -126,7 +131,8 @@ fn a_node_with_an_older_or_empty_disk_takes_no_part_and_all_say_so() {
         Err(log) => log,
     };
     assert!(log.contains("older copy") && log.contains("cluster replace 3 NEW"), "{log}");
-    let alarm = fleet.await_alarm(0, "replace_node");
+    // It stops at the first peer that knows better, so the other one may never meet it.
+    let alarm = await_alarm_at_any(&fleet, "replace_node");
     assert!(alarm.starts_with("node 3 has started from an older copy"), "{alarm}");
 
     fs::remove_dir_all(&data).unwrap();
@@ -167,8 +173,7 @@ fn a_clone_is_refused_and_named_and_the_true_node_goes_on() {
     }
     let ended = run(&mut clone);
     assert!(ended.code == 5 && ended.stderr.contains("clone"), "{ended:?}");
-    let alarm = |node| Some(fleet.status(node)?["alarms"]["cloned_node"].as_str()?.to_owned());
-    let alarm = fleet.until("the alarm", |_| alarm(0).or_else(|| alarm(1)));
+    let alarm = await_alarm_at_any(&fleet, "cloned_node");
     assert!(alarm.starts_with("a clone of node 3 has connected from 127.0.0.1:"), "{alarm}");
     spend(&fleet, "eve");
     fleet.await_caught_up(2, 0);
