@@ -1,10 +1,12 @@
 //! Does long work on another thread, because the admin port's own thread also answers health checks.
+//! That work gives way to checks.
 
 use std::sync::Arc;
 
 use hyper::StatusCode;
 use tokio::sync::Mutex;
 use tollkeeper_frontends::http::response::HttpError;
+use tollkeeper_platform::priority::Priority;
 
 /// One kind of long work. Its requests take turns, so many of them take no more memory and no more
 /// processors than one.
@@ -21,7 +23,7 @@ impl Aside {
         let done = tokio::task::spawn_blocking(move || {
             // The turn lasts until the work ends, also if the client has gone.
             let _turn = turn;
-            work()
+            Priority::Low.run("admin work", work)
         });
         done.await.map_err(|_| {
             HttpError::new(StatusCode::SERVICE_UNAVAILABLE, "SHUTTING_DOWN", "the node is stopping")

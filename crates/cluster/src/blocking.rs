@@ -4,6 +4,8 @@
 
 use std::io;
 
+use tollkeeper_platform::priority::Priority;
+
 use super::runtime::is_repeatable;
 
 /// Runs `work` on a thread for blocking work and returns its result. A repeatable thread runs it in
@@ -15,6 +17,11 @@ pub(super) async fn run_blocking<T: Send + 'static>(
         return Ok(work());
     }
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
+}
+
+/// Does blocking work that grows with the state, at a priority that gives way to checks.
+pub(super) fn at_low_priority<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> T {
+    if is_repeatable() { work() } else { Priority::Low.run(name, work) }
 }
 
 /// Like [`start_blocking`], on the thread for long scripts.

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::oneshot;
 use tollkeeper_engine::state::PendingHash;
 
-use super::blocking::start_blocking;
+use super::blocking::{at_low_priority, start_blocking};
 
 /// A hash that another thread takes, or has taken.
 pub(super) struct Hashing {
@@ -30,7 +30,7 @@ impl Hashing {
             std::thread::yield_now();
             is_wanted.load(Ordering::Relaxed) && !user.is_closed()
         };
-        start_blocking(move || note(hash.finish(goes_on)));
+        start_blocking(move || note(at_low_priority("hash", || hash.finish(goes_on))));
         hashing
     }
 

@@ -33,7 +33,7 @@ use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::ChangeResult;
 
-use super::blocking::run_blocking;
+use super::blocking::{at_low_priority, run_blocking};
 use super::capture::{LoadedSnapshot, SnapshotPoint, capture};
 use super::common_rules::begun_rules;
 use super::counts::{DamagedFile, NodeCounts, OwnSnapshot};
@@ -775,7 +775,7 @@ impl SnapshotWriter {
             let began = SystemClock::raw();
             let (index, _) = pending.applied;
             let draft = lock(&home).draft();
-            let totals = draft.write(pending, &mut pacer())?.totals;
+            let totals = at_low_priority("snapshot", || draft.write(pending, &mut pacer()))?.totals;
             let number = lock(&home).keep_at(&draft, index)?;
 
             let seconds = SystemClock::raw().saturating_sub(began) as f64 / SECOND as f64;

@@ -16,16 +16,12 @@ use tollkeeper_disk::{DataDirectory, SNAPSHOTS_KEPT, pacer};
 use tollkeeper_engine::time::Now;
 use tollkeeper_platform::clock::{self, SystemClock};
 use tollkeeper_platform::logging;
+use tollkeeper_platform::priority::Priority;
 use tollkeeper_service::{
     ChangeLock, NodeReason, Service, SnapshotFailure, SnapshotReport, TakenSnapshot,
 };
 
 use super::cluster::host::ServiceHost;
-
-/// The thread's nice value. On a busy machine the thread gets a third of a worker's processor time.
-/// With less, the system could suspend it for long while it has a counter locked, and workers would
-/// wait for it.
-const NICE: i32 = 5;
 
 type Reply = oneshot::Sender<Result<TakenSnapshot, SnapshotFailure>>;
 
@@ -106,11 +102,7 @@ fn not_written(error: impl core::fmt::Display) -> SnapshotFailure {
 
 impl SnapshotSaver {
     fn run(mut self, interval: Duration, received: &Receiver<SnapshotRequest>) -> bool {
-        // Only on Linux does it apply to one thread. If the system refuses, the thread just runs at
-        // normal priority.
-        if cfg!(target_os = "linux") {
-            let _ = rustix::process::nice(NICE);
-        }
+        Priority::Low.take();
         loop {
             match received.recv_timeout(interval) {
                 Ok(SnapshotRequest::Now(reply)) => _ = reply.send(self.take()),

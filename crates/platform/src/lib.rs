@@ -11,6 +11,8 @@ pub mod build;
 
 pub mod idle_cores;
 
+pub mod priority;
+
 pub mod metrics;
 
 pub mod logging;

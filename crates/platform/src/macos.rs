@@ -6,7 +6,7 @@ use std::process::Command;
 /// What a node says when it starts.
 pub const NOT_PROMISED: &str = "macOS is for development, so run production on Linux: here \
     the node keeps to --max-memory only by its own count, the `process_*` metrics are zero, and \
-    snapshots and slow scripts get no lower priority than checks";
+    snapshots, exports and slow scripts get no lower priority than checks";
 
 /// Asks the kernel for a value, such as `hw.memsize`.
 pub fn sysctl(name: &str) -> io::Result<String> {

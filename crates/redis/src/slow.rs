@@ -4,8 +4,7 @@
 use std::sync::LazyLock;
 use std::sync::mpsc::{SendError, SyncSender, sync_channel};
 
-/// The thread's nice value.
-const NICE: i32 = 10;
+use tollkeeper_platform::priority::Priority;
 
 /// The most jobs that wait. A node has one at a time, and one more from each term that it has left.
 const JOBS_MAX: usize = 64;
@@ -17,10 +16,7 @@ pub fn start(job: impl FnOnce() + Send + 'static) {
     static JOBS: LazyLock<SyncSender<Job>> = LazyLock::new(|| {
         let (sender, jobs) = sync_channel::<Job>(JOBS_MAX);
         let _ = std::thread::Builder::new().name("scripts".to_owned()).spawn(move || {
-            // On other systems the whole process would get the priority.
-            if cfg!(target_os = "linux") {
-                let _ = rustix::process::nice(NICE);
-            }
+            Priority::Lowest.take();
             for job in jobs {
                 job();
             }
