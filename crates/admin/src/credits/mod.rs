@@ -5,7 +5,9 @@ mod batch;
 mod statements;
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::time::{Instant, sleep};
 use tollkeeper_engine::credits::{NewGrant, Order, Ordered};
 use tollkeeper_engine::group::Undecided;
 use tollkeeper_engine::totals::{SeriesId, seconds_of};
@@ -25,6 +27,11 @@ use super::changes::{fields, key, wrong};
 
 pub(super) use batch::batch;
 pub(super) use statements::{Bookkeeper, list, show};
+
+/// Checks wait while balances are given up. So after each step they get the log for this many times
+/// as long, and catch up.
+const PAUSES_PER_STEP: u32 = 2;
+const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 const EXPIRED_WARNING: &str =
     "the grant has expired already, so the customer gets nothing; check its expiry";
@@ -90,8 +97,12 @@ pub(super) async fn give_up(port: &AdminPort, request: HttpRequest) -> HttpResul
     let series = find_limit(&port.service.loaded().policy, &request.access, &row)?.limit.series();
     let customers = port.service.state().credits().customers().get(&series).copied().unwrap_or(0);
     let service = Arc::clone(&port.service);
+    let mut pause = Duration::ZERO;
     for order in off_thread(move || service.orders_to_give_up(series)).await? {
+        sleep(pause).await;
+        let began = Instant::now();
         place_order(port, &request, order).await?;
+        pause = (began.elapsed() * PAUSES_PER_STEP).min(PAUSE_MAX);
     }
     Ok(respond_json(&CreditsGivenUp { customers }))
 }

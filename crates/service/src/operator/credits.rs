@@ -32,7 +32,7 @@ const SNAPSHOT_PAUSE: Duration = Duration::from_millis(50);
 const SNAPSHOT_PAUSES_MAX: usize = 6000;
 
 /// The most balances that one order gives up, since checks wait meanwhile.
-const GIVEN_UP_MAX: usize = 500;
+const GIVEN_UP_MAX: usize = 250;
 
 /// What orders would do.
 #[derive(Clone, Debug, Default)]
