@@ -8,14 +8,15 @@
 //!
 //! No request waits for the file. A start replaces stored debts by their gaps before it pays any, so no
 //! debt is paid twice. On a full disk, `reserve.rs` takes the place of the file. A crash may leave both,
-//! but then one of them has only gaps.
+//! but then one of them has only gaps. While the reserve is in use, the file is empty. 0.4.0 knows no
+//! reserve, takes an empty file for a damaged one, and so leaves a gap.
 
 mod reserve;
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,12 +113,11 @@ impl Debts {
 
 impl DebtsFile {
     async fn resume(&mut self) {
-        let files = [read(&self.path), reserve::read(&self.path.with_file_name(reserve::FILE))];
-        let is_empty = |file: &io::Result<Vec<u8>>| file.as_ref().is_ok_and(Vec::is_empty);
-        if files.iter().all(is_empty) {
+        let files = read_both(&self.path);
+        if files.is_empty() {
             return;
         }
-        for file in files.into_iter().filter(|file| !is_empty(file)) {
+        for file in files {
             let stored = file.ok().and_then(|bytes| stored_groups::decode(&bytes));
             for debts in stored.unwrap_or_else(|| vec![self.unknown_debts()]) {
                 self.service.resume_debts(&debts);
@@ -149,10 +149,10 @@ impl DebtsFile {
             .chain(standing)
             .fold(head.reached.min(written).min(now), u32::min);
         let loaded = self.service.loaded();
-        let limits = loaded.policy.limits().iter();
-        self.service.debts_after_loss(
-            &limits.map(|limit| (limit.id, Span { from: since, to: now })).collect(),
-        )
+        // The inline limit stands for those that were removed since.
+        let limits = loaded.policy.limits().iter().map(|limit| limit.id).chain([LimitId::INLINE]);
+        self.service
+            .debts_after_loss(&limits.map(|limit| (limit, Span { from: since, to: now })).collect())
     }
 
     async fn keep(mut self, mut stopped: oneshot::Receiver<()>) {
@@ -228,31 +228,38 @@ impl DebtsFile {
     }
 }
 
-/// The bytes of the file. They are empty only if there is none.
-fn read(path: &Path) -> io::Result<Vec<u8>> {
-    match fs::metadata(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Ok(found) if !(1..=BYTES_MAX).contains(&found.len()) => {
-            Err(io::ErrorKind::InvalidData.into())
-        }
-        _ => fs::read(path),
-    }
+/// The bytes of the file and of the reserve, as far as they are in use.
+fn read_both(path: &Path) -> Vec<io::Result<Vec<u8>>> {
+    let reserved = reserve::read(&path.with_file_name(reserve::FILE)).transpose();
+    let stored = match fs::metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        Ok(found) if found.len() == 0 && reserved.is_some() => None,
+        Ok(found) if found.len() > BYTES_MAX => Some(Err(io::ErrorKind::InvalidData.into())),
+        _ => Some(fs::read(path)),
+    };
+    stored.into_iter().chain(reserved).collect()
 }
 
 fn replace(path: &Path, debts: &[Group]) -> io::Result<()> {
     let reserve = path.with_file_name(reserve::FILE);
     if debts.is_empty() {
-        reserve::clear(&reserve)?;
-        return remove(path);
+        remove(path)?;
+        return reserve::clear(&reserve);
     }
 
     let bytes = stored_groups::encode(debts);
     if let Err(error) = small_file::replace(path, &bytes) {
         reserve::write(&reserve, &bytes).map_err(|_| error)?;
-        return remove(path);
+        // An empty file takes no block. Even so, there may be no room for its name.
+        return make_empty(path).or_else(|_| remove(path));
     }
     small_file::sync_name(path)?;
     reserve::clear(&reserve)
+}
+
+fn make_empty(path: &Path) -> io::Result<()> {
+    File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?.sync_all()?;
+    small_file::sync_name(path)
 }
 
 fn remove(path: &Path) -> io::Result<()> {

@@ -5,10 +5,11 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use serde_json::json;
-use tollkeeper_testkit::{Fleet, eventually, http, reserve, until};
+use tollkeeper_testkit::{Fleet, avoid_midnight, eventually, http, reserve, until};
 
 use super::callers::{Callers, Clock, POLICY, Reply, Work};
 use super::model::{Ledger, Told};
+use super::site::skip_to;
 use super::totals::Totals;
 use crate::wires::NODES;
 
@@ -28,11 +29,16 @@ struct Shop {
     /// The present number of each node.
     numbers: [u64; NODES],
     ledger: Ledger,
+    clock: Clock,
 }
 
 impl Shop {
     fn plan(name: &str) -> Fleet {
-        Fleet::plan(name, &format!("schema = 1{POLICY}"), NODES)
+        Self::plan_with(name, POLICY)
+    }
+
+    fn plan_with(name: &str, policy: &str) -> Fleet {
+        Fleet::plan(name, &format!("schema = 1{policy}"), NODES)
             .with_flags(&["--election-timeout=500ms", "--answer-within=300ms"])
     }
 
@@ -41,7 +47,13 @@ impl Shop {
         for (node, address) in http.iter().enumerate() {
             fleet.environment[node].push(("TOLLKEEPER_HTTP".to_owned(), address.to_string()));
         }
-        Self { fleet: fleet.started(NODES), http, numbers: [1, 2, 3], ledger: Ledger::default() }
+        Self {
+            fleet: fleet.started(NODES),
+            http,
+            numbers: [1, 2, 3],
+            ledger: Ledger::default(),
+            clock: Clock::default(),
+        }
     }
 
     fn follower(&self) -> usize {
@@ -49,7 +61,7 @@ impl Shop {
     }
 
     fn under_load(&mut self, work: impl FnOnce(&mut Self)) {
-        let callers = Callers::start(&self.http, Clock::default(), &WORK);
+        let callers = Callers::start(&self.http, self.clock, &WORK);
         until("a row", || !self.totals().rows.is_empty());
         work(self);
         self.ledger.entries.extend(callers.finish().entries);
@@ -57,11 +69,20 @@ impl Shop {
 
     /// Has a node allow requests without the log for some seconds.
     fn run_into_debt(&mut self, node: usize, seconds: u64) {
-        let callers =
-            Callers::start(&self.http[node..=node], Clock::default(), &[Work::Check("local")]);
+        let callers = Callers::start(&self.http[node..=node], self.clock, &[Work::Check("local")]);
         until("a debt", || self.fleet.node(node).metric("tollkeeper_local_units_open") > 0);
         sleep(Duration::from_secs(seconds));
         self.ledger.entries.extend(callers.finish().entries);
+    }
+
+    fn skip_to(&mut self, time: &str) {
+        skip_to(&self.fleet, &mut self.clock, time.parse().unwrap());
+    }
+
+    fn await_answers_from_memory(&self, node: usize) {
+        until("answers from memory", || {
+            self.fleet.node(node).metric_sum("tollkeeper_checks_from_memory_total") > 0
+        });
     }
 
     fn restart(&mut self, node: usize) {
@@ -117,9 +138,11 @@ fn a_node_that_is_removed_settles_first_and_admits_nothing_more() {
     let node = shop.follower();
     let callers = Callers::start(&shop.http, Clock::default(), &WORK);
     until("a row", || !shop.totals().rows.is_empty());
+    shop.fleet.at_leader(&["override", "set", "bill.reserved", "account=ada", "off"]).ok();
     shop.fleet.at_leader(&["cluster", "remove", &shop.numbers[node].to_string()]).ok();
 
-    for path in ["/open", "/local", "/memory"] {
+    // A limit that is off would need a gap, which the node could not send any more.
+    for path in ["/open", "/local", "/memory", "/reserved"] {
         let body = json!({ "api": "bill", "method": "GET", "path": path, "attributes": { "account": "ada" } });
         let reply = Reply::to(shop.http[node], "/v1/check", &body);
         assert!(matches!(reply, Reply::DeniedAlone(_) | Reply::Unavailable), "{reply:?}");
@@ -132,26 +155,60 @@ fn a_node_that_is_removed_settles_first_and_admits_nothing_more() {
 /// Regression: each replacement gave all rows a gap.
 #[test]
 #[ignore = "takes long; .ci/long runs it"]
-fn long_planned_work_on_every_node_leaves_no_gap() {
-    let mut shop = Shop::start(Shop::plan("ledger-planned"));
-    shop.under_load(|shop| {
-        for node in 0..NODES {
-            until("answers from memory", || {
-                shop.fleet.node(node).metric_sum("tollkeeper_checks_from_memory_total") > 0
-            });
+fn long_a_month_of_planned_work_on_every_node_has_no_gap() {
+    let mut fleet = Shop::plan_with("ledger-planned", &POLICY.replace("/day", "/month"));
+    if !fleet.fake_clocks() {
+        return;
+    }
+    let mut shop = Shop::start(fleet);
+
+    for (node, day) in ["01", "06", "11"].into_iter().enumerate() {
+        shop.skip_to(&format!("2050-03-{day}T12:00:00Z"));
+        shop.under_load(|shop| {
+            shop.await_answers_from_memory(node);
             shop.restart(node);
-        }
-        for _ in 0..NODES {
-            let is_old = |node: &usize| shop.numbers[*node] <= NODES as u64;
-            let node = [shop.fleet.leader(), 0, 1, 2].into_iter().find(is_old).unwrap();
+        });
+    }
+    for day in ["16", "21", "31"] {
+        shop.skip_to(&format!("2050-03-{day}T12:00:00Z"));
+        let is_old = |node: &usize| shop.numbers[*node] <= NODES as u64;
+        let node = [shop.fleet.leader(), 0, 1, 2].into_iter().find(is_old).unwrap();
+        shop.under_load(|shop| {
+            shop.await_answers_from_memory(node);
             shop.fleet.stop(node);
             // Long enough for the leader to miss it.
             sleep(Duration::from_secs(3));
             shop.replace(node);
-        }
-    });
+        });
+    }
+
+    shop.skip_to("2050-04-02T00:00:00Z");
+    until("final rows", || shop.totals().rows.iter().all(|row| row.is_final));
     shop.assert_no_gaps();
     shop.fleet.assert_tables_are_equal();
+}
+
+/// Regression: the debts of a node made no row and no gap once their limit was removed.
+#[test]
+#[ignore = "takes seconds; .ci/run runs it"]
+fn debts_on_a_limit_that_is_removed_meanwhile_leave_a_gap() {
+    avoid_midnight();
+    let mut shop = Shop::start(Shop::plan("ledger-unkept"));
+    shop.fleet.stop(1);
+    shop.fleet.stop(2);
+    shop.run_into_debt(0, 1);
+    shop.fleet.stop(0);
+
+    shop.fleet.restart(&[1, 2]);
+    shop.fleet.await_ready();
+    let others = POLICY.lines().filter(|line| !line.starts_with("local"));
+    let policy = format!("schema = 1{}", Vec::from_iter(others).join("\n"));
+    let path = shop.fleet.directory.write("fewer.toml", &policy);
+    shop.fleet.at_leader(&["policy", "apply", &path]).ok();
+
+    shop.fleet.restart(&[0]);
+    shop.judge();
+    assert_eq!(shop.totals().gaps_of("local")[0].cause, "uncounted");
 }
 
 /// Regression: the gap began when a leader missed the node, and there had been no leader.
@@ -201,6 +258,10 @@ fn long_debts_outlast_a_stop_and_a_crash_on_a_full_disk() {
         } else {
             shop.fleet.kill(0);
         }
+
+        // An empty file makes 0.4.0, which knows no reserve, leave a gap.
+        let is_empty = format!("test $(stat -c %s {}/debts) = 0", shop.fleet.data(0));
+        shop.fleet.namespaces[0].as_ref().unwrap().run(&is_empty);
 
         shop.fleet.clear_disk(0);
         shop.fleet.restart(&[0, 1, 2]);

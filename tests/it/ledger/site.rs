@@ -55,24 +55,8 @@ impl Site {
         })
     }
 
-    /// Sets all clocks forward, and makes the cluster follow them.
     pub(super) fn skip_to(&mut self, time: Timestamp) {
-        self.clock.ahead_seconds += time.duration_since(self.clock.now()).as_secs();
-        for node in 0..NODES {
-            self.fleet.set_clock(node, self.clock.ahead_seconds);
-        }
-
-        let least = time - Duration::from_secs(60);
-        eventually(|| {
-            let repair = self.fleet.at_leader(&["cluster", "clock", "--repair"]);
-            let has_followed = |node| self.wall_time(node).is_some_and(|time| time > least);
-            self.fleet.running().into_iter().all(has_followed).then_some(()).ok_or(repair)
-        });
-    }
-
-    fn wall_time(&self, node: usize) -> Option<Timestamp> {
-        let status = http::get(self.fleet.seats[node].admin, "/v1/cluster").json();
-        status["calendar_time"].as_str()?.parse().ok()
+        skip_to(&self.fleet, &mut self.clock, time);
     }
 
     pub(super) fn hang_disk(&self, node: usize) {
@@ -94,6 +78,26 @@ impl Site {
             self.fleet.until("no doubts", |_| (!debts.exists()).then_some(()));
         }
     }
+}
+
+/// Sets all clocks forward, and makes the cluster follow them.
+pub(super) fn skip_to(fleet: &Fleet, clock: &mut Clock, time: Timestamp) {
+    clock.ahead_seconds += time.duration_since(clock.now()).as_secs();
+    for node in 0..NODES {
+        fleet.set_clock(node, clock.ahead_seconds);
+    }
+
+    let least = time - Duration::from_secs(60);
+    eventually(|| {
+        let repair = fleet.at_leader(&["cluster", "clock", "--repair"]);
+        let has_followed = |node| wall_time(fleet, node).is_some_and(|time| time > least);
+        fleet.running().into_iter().all(has_followed).then_some(()).ok_or(repair)
+    });
+}
+
+fn wall_time(fleet: &Fleet, node: usize) -> Option<Timestamp> {
+    let status = http::get(fleet.seats[node].admin, "/v1/cluster").json();
+    status["calendar_time"].as_str()?.parse().ok()
 }
 
 /// Returns the path of the backup.

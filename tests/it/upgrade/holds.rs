@@ -119,6 +119,23 @@ fn a_cluster_bills_once_what_format_6_left_open_and_holds_after_its_last_node() 
     fleet.assert_tables_are_equal();
 }
 
+/// Regression: the rows said `complete`, although nobody knew what the node owed.
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_removal_beside_format_6_leaves_a_gap() {
+    let Some(old) = binary_of_format(6) else { return };
+    avoid_midnight();
+    let mut fleet = Fleet::plan("upgrade-removal", POLICY, 3).patient();
+    fleet.binaries[1..].fill(old);
+    fleet.init(3);
+    fleet.make_leader(0);
+    ask(fleet.node(0), "check sold /plan account=ada");
+
+    fleet.admin_command(0, &["cluster", "remove", "3"]).ok();
+    let rows = fleet.admin_command(0, &["history", "totals", "sold", "--json"]).ok().json();
+    assert_eq!(rows[0]["gaps"][0]["cause"], "node_lost", "{rows:?}");
+}
+
 fn serve(binary: &str, directory: &Directory) -> Daemon {
     let mut serve = command_of(binary, ["serve", "--listen", "127.0.0.1:0", "--data", "data"]);
     serve.args(["--policy", &directory.write("policy.toml", POLICY)]);

@@ -25,9 +25,8 @@
 //! total after that.
 
 use alloc::borrow::Cow;
-use alloc::vec::Vec;
 
-use crate::allowance::{Allowance, TotalsHeadroom};
+use crate::allowance::Allowance;
 use crate::chain::are_linked;
 use crate::charge::{Amend, Charge, ChargeOn, Link, Sharing};
 use crate::decision::{Decision, Reading};
@@ -37,10 +36,10 @@ use crate::kinds::Boundaries;
 use crate::quota::Quota;
 use crate::time::{Nanos, Now, SECOND, Timestamp};
 use crate::totals::{
-    Booking, Cause, Customer, Gap, SavedTotals, SeriesId, Span, Window, has_capacity_everywhere,
-    is_billed, page_of, seconds_of, units_of_check,
+    Booking, Direction, SeriesId, Span, Window, is_billed, page_of, seconds_of, units_of_check,
 };
 
+use super::opening::{Need, TotalName};
 use super::{Totals, lock};
 
 /// Units that a command adds to a total.
@@ -52,14 +51,6 @@ pub(crate) struct Units {
     pub(crate) units: i64,
     /// Whether they belong to a reservation, which can still change the total of a closed window.
     pub(crate) is_reserved: bool,
-}
-
-/// Names a total, which may not exist yet.
-#[derive(Clone, Copy)]
-pub(super) struct TotalName {
-    pub(super) series: SeriesId,
-    pub(super) key: Key,
-    pub(super) window: Window,
 }
 
 /// Converts units to the signed number that a total holds. It saturates.
@@ -144,10 +135,21 @@ impl Totals {
     ) {
         let links: Links =
             charges.iter().filter(|other| are_linked(other, charge)).copied().collect();
-        let mut allowance = *allowance;
-        allowance.is_for_account |= links.iter().any(|link| self.has_totals(link.key));
-        self.count_charge(charge, units, now, &allowance);
+        let is_known =
+            allowance.is_for_account || links.iter().any(|link| self.has_totals(link.key));
+        self.count_charge(
+            charge,
+            units,
+            now,
+            &Allowance { is_for_account: is_known, ..*allowance },
+        );
         self.copy_name(charge.key, &links);
+
+        if !allowance.is_for_account
+            && let Some(window) = Window::at(charge, seconds_of(now.calendar()))
+        {
+            self.inherit_refusals(charge.key, window, &links);
+        }
     }
 
     /// Counts an amendment. `skipped` is how far wall time has skipped since the charge of a
@@ -161,16 +163,16 @@ impl Totals {
         at: Now,
         allowance: &Allowance,
     ) -> Option<Booking> {
-        let is_correction = matches!(amend, Amend::Late(_) | Amend::Refund { .. });
-        if self.series_of(charge.limit).is_none() {
-            // A limit that has lost its `keep` still takes corrections of the totals that it has.
-            let may_correct_unkept = is_correction && !self.has_old_rules();
-            if !may_correct_unkept {
-                return None;
-            }
+        let is_kept = self.series_of(charge.limit).is_some();
+        if !is_kept && !self.corrects_unkept(amend) {
+            return None;
         }
 
         let added = self.units_of(charge, amend, skipped, at)?;
+        if !is_kept && self.series_of_total(charge.key, added.window).is_none() {
+            self.note_missed_correction(charge.key, amend, added, at);
+            return None;
+        }
         self.add(charge, added, at, allowance)
     }
 
@@ -381,7 +383,9 @@ impl Totals {
         let window = original_window.or_else(|| self.window_at(charge, now));
         if let Some(window) = window {
             let allowance = &self.allowance_for(charge, allowance);
-            self.open(&mut head, TotalName { series, key, window }, Span::at(now), at, allowance)?;
+            let error = if units < 0 { Direction::TooHigh } else { Direction::TooLow };
+            let need = Need { span: Span::at(now), error };
+            self.open(&mut head, TotalName { series, key, window }, need, at, allowance)?;
         }
 
         let booking = Booking { window, units, is_carried: original_window.is_none() };
@@ -406,67 +410,5 @@ impl Totals {
     /// The series of a total, if that exists.
     pub(super) fn series_of_total(&self, key: Key, window: Option<Window>) -> Option<SeriesId> {
         self.with_customer(key, |customer| customer.units(window?).map(|_| customer.series))?
-    }
-
-    /// Creates a total, unless it exists. Without memory for it, this records a gap for the span
-    /// `used` and returns `None`.
-    pub(super) fn open(
-        &self,
-        head: &mut SavedTotals,
-        name: TotalName,
-        used: Span,
-        now: Now,
-        allowance: &Allowance,
-    ) -> Option<()> {
-        let TotalName { series, key, window } = name;
-        let has_total = self.with_customer(key, |customer| customer.units(window).is_some());
-        if has_total == Some(true) {
-            return Some(());
-        }
-
-        // A stranger has neither totals nor an account that an operator has recorded.
-        let is_new_customer = !self.has_totals(key);
-        let is_stranger = is_new_customer && !allowance.is_for_account;
-        let needed = if is_stranger { TotalsHeadroom::Any } else { TotalsHeadroom::Known };
-        let has_capacity = self.headroom_of(head, series, allowance) <= needed;
-        let record = &mut head.series.get_mut(&series)?.record;
-        if !has_capacity {
-            let refused = if is_stranger && !allowance.may_be_for_account {
-                &mut record.refused_strangers
-            } else {
-                &mut record.refused
-            };
-            refused.insert(Gap { cause: Cause::NoCapacity, span: used.moved_into(window) });
-            return None;
-        }
-
-        // The customer may be among those that were refused before.
-        let as_stranger = record.refused_strangers.within(window).filter(|_| is_stranger);
-        let gaps: Vec<Gap> = record.refused.within(window).chain(as_stranger).collect();
-        let generation = record.erasures;
-        self.change(head, key, |customer| {
-            let customer = customer.get_or_insert_with(|| Customer::new(series, generation));
-            customer.open(window, now);
-            for gap in gaps {
-                customer.note_gap(window, gap);
-            }
-        });
-        Some(())
-    }
-
-    /// Which new totals still fit into the memory for the API of a series.
-    pub(super) fn headroom_of(
-        &self,
-        head: &mut SavedTotals,
-        series: SeriesId,
-        allowance: &Allowance,
-    ) -> TotalsHeadroom {
-        let is_far_from_full = allowance.max == 0;
-        if is_far_from_full || has_capacity_everywhere(self.bytes(), allowance) {
-            return allowance.totals;
-        }
-
-        let memory = head.memory_of(series, allowance);
-        memory.map_or(TotalsHeadroom::None, |memory| memory.left(allowance.totals))
     }
 }

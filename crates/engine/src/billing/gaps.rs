@@ -19,7 +19,7 @@ use crate::memory::Holder;
 use crate::time::{Now, UtcTime};
 use crate::totals::{Cause, Concerned, Gap, Note, SavedTotals, Span, Unflushed, seconds_of};
 
-use super::booking::TotalName;
+use super::opening::{Need, TotalName};
 use super::{Totals, lock};
 
 /// The most nodes that are remembered as away. No cluster has so many members.
@@ -97,10 +97,11 @@ impl Totals {
         }
     }
 
-    /// Whether a gap for these totals would be recorded.
-    pub fn has(&self, Concerned { limit, total }: Concerned) -> bool {
+    /// Whether a gap for these totals in this span may be recorded.
+    pub fn has(&self, Concerned { limit, total }: Concerned, span: Span) -> bool {
         self.series_of(limit).is_some()
             || total.is_some_and(|(key, window)| self.series_of_total(key, Some(window)).is_some())
+            || self.has_series_that_ended_since(span.from)
     }
 
     /// Whether one customer's total has this gap already.
@@ -117,19 +118,25 @@ impl Totals {
         let mut head = lock(&self.head);
         let kept = self.series_of(concerned.limit);
         let Some((key, window)) = concerned.total.filter(|_| !self.has_old_rules()) else {
+            if let Some(id) = kept {
+                self.mark_predecessors(&mut head, id, gap);
+            }
             match kept.and_then(|id| head.series.get_mut(&id)) {
                 Some(series) if self.has_old_rules() => {
                     series.mark_open_windows(gap.span, seconds_of(now.calendar()))
                 }
                 Some(series) => series.record.gaps.insert(gap),
-                None => {}
+                None => self.mark_ended_series(&mut head, None, gap),
             }
             return;
         };
 
-        let Some(series) = self.series_of_total(key, Some(window)).or(kept) else { return };
+        let Some(series) = self.series_of_total(key, Some(window)).or(kept) else {
+            return self.mark_ended_series(&mut head, Some(key), gap);
+        };
         let name = TotalName { series, key, window };
-        if self.open(&mut head, name, gap.span, now, allowance).is_none() {
+        let need = Need { span: gap.span, error: gap.cause.direction() };
+        if self.open(&mut head, name, need, now, allowance).is_none() {
             return;
         }
 

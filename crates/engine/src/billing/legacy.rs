@@ -7,7 +7,7 @@ use crate::allowance::TotalsHeadroom;
 use crate::time::Now;
 use crate::totals::{Booking, Customer, Span, seconds_of};
 
-use super::booking::TotalName;
+use super::opening::TotalName;
 use super::{Totals, lock};
 
 impl Totals {

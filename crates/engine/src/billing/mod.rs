@@ -13,9 +13,11 @@
 //! Times of type `u32` are calendar seconds since the epoch.
 
 mod booking;
+mod ended;
 mod gaps;
 mod legacy;
 mod members;
+mod opening;
 mod reserved;
 mod strict;
 

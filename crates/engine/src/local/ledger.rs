@@ -170,7 +170,7 @@ impl Ledger {
         while notes.len() < NOTES_BYTES_MAX
             && let Some(((concerned, cause), span)) = self.gaps.pop_first()
         {
-            if !totals.has(concerned) {
+            if !totals.has(concerned, span) {
                 continue;
             }
 

@@ -33,6 +33,32 @@ fn a_denial_says_whether_the_next_window_or_a_grant_helps() {
     assert_eq!(shop.retry(111), Retry::OnOthers(None));
 }
 
+/// Regression: the first link's total made the customer known, so the last one lacked its gap.
+#[test]
+fn a_stranger_who_was_refused_gets_the_gap_on_each_link() {
+    let mut shop = Shop::new([PLAN, OVERAGE]);
+    shop.details.allowance = Allowance::NONE;
+    assert!(shop.passes(&shop.links(70)));
+
+    shop.details.allowance = Allowance::default();
+    shop.quotas[0] = PLAN + 1;
+    assert!(shop.passes(&shop.links(1)) && shop.passes(&shop.links(5)));
+    for rank in [0, 2] {
+        let gaps = shop.state.totals().with_customer(key(rank), |customer| {
+            customer.own_gaps(customer.totals[0].window).len()
+        });
+        assert_eq!(gaps, Some(1), "link {rank}");
+    }
+}
+
+/// Regression: the check was refused until the sweep had moved the table's horizon.
+#[test]
+fn the_first_check_after_a_jump_of_years_is_decided() {
+    let mut shop = Shop::new([PLAN, OVERAGE]);
+    shop.now = shop.now.after(Nanos::from_secs(20 * 365 * u64::from(DAY)));
+    assert_eq!(shop.check(100), Some([60, 0, 40]));
+}
+
 #[test]
 fn the_parts_of_one_check_cannot_spend_the_same_units() {
     let mut shop = Shop::new([PLAN, 0]);

@@ -158,6 +158,8 @@ enum CommandError {
     Clock(#[from] ClockRepairError),
     #[error(transparent)]
     Hash(#[from] TooLargeToHash),
+    #[error("the log has not taken the gap that this removal leaves in the totals; try again")]
+    UncoveredRemoval,
     #[error("the node is stopping")]
     Stopping,
 }
@@ -387,8 +389,13 @@ impl ClusterControl for ClusterLink {
         let service = Arc::clone(&self.service);
         self.on_cluster_thread(|running| async move {
             let has_other_voter = running.raft.voter_ids().any(|voter| voter != node);
-            if has_other_voter && running.must_lead().is_ok() && !service.ask_to_leave(node).await {
-                logging::warn!(node, "the node has not settled, so its removal leaves a gap");
+            if has_other_voter && running.must_lead().is_ok() {
+                if !service.cover_removal(node).await {
+                    return Err(CommandError::UncoveredRemoval);
+                }
+                if !service.ask_to_leave(node).await {
+                    logging::warn!(node, "the node has not settled, so its removal leaves a gap");
+                }
             }
             Ok(running.remove(node).await?)
         })

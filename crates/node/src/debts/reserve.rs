@@ -28,17 +28,20 @@ pub(super) fn allocate(path: &Path) -> io::Result<()> {
     small_file::sync_name(path)
 }
 
-/// What was last written. It is empty if there is no file.
-pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
+/// What was last written. `None`: that was nothing, or there is no file.
+pub(super) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     let mut bytes = Vec::new();
     match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(bytes),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?.take(BYTES).read_to_end(&mut bytes)?,
     };
 
-    let Some((length, rest)) = bytes.split_first_chunk() else { return Ok(Vec::new()) };
-    let written = rest.get(..u32::from_le_bytes(*length) as usize);
-    written.map(<[u8]>::to_vec).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    let Some((length, rest)) = bytes.split_first_chunk() else { return Ok(None) };
+    match rest.get(..u32::from_le_bytes(*length) as usize) {
+        Some([]) => Ok(None),
+        Some(written) => Ok(Some(written.to_vec())),
+        None => Err(io::ErrorKind::InvalidData.into()),
+    }
 }
 
 /// Replaces what the file has. If the bytes do not fit, it stays as it is.
@@ -54,5 +57,5 @@ pub(super) fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 pub(super) fn clear(path: &Path) -> io::Result<()> {
-    if read(path).is_ok_and(|bytes| bytes.is_empty()) { Ok(()) } else { write(path, &[]) }
+    if matches!(read(path), Ok(None)) { Ok(()) } else { write(path, &[]) }
 }

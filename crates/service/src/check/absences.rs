@@ -80,16 +80,41 @@ impl Service {
     /// Leaves the gap for a node that was removed without a standing, as beside a member of 0.4.0.
     fn note_lost_node(&self, log: &dyn Consensus, node: u64, since: u32) {
         let now = seconds_of(self.now().calendar());
-        let gap = Gap { cause: Cause::NodeLost, span: Span { from: since.min(now), to: now } };
-
-        let mut notes = Vec::new();
-        for (_, limit) in
-            self.loaded().policy.api_limits().filter(|(_, limit)| limit.keep.is_some())
-        {
-            notes.push(Note::Gap(Concerned::all(limit.id), gap));
-        }
+        let mut notes = self.gaps_of_lost_node(Span { from: since.min(now), to: now });
         notes.push(Note::Away(node, None));
         self.send_notes(log, &notes);
+    }
+
+    /// Leaves the gap for a member that is about to be removed while there are no standings, so that
+    /// it cannot say what it owes. Returns false if the log has not taken the gap.
+    pub async fn cover_removal(&self, node: u64) -> bool {
+        let totals = self.state.totals();
+        let lacks_standings = totals.is_in_use() && !totals.has_format_7();
+        let is_member = |log: &&dyn Consensus| log.presence().contains_key(&node);
+        let Some(log) = self.log().filter(|log| lacks_standings && is_member(log)) else {
+            return true;
+        };
+
+        // If the node is away, the time before this follows once it is gone.
+        let now = seconds_of(self.now().calendar());
+        let from = now.saturating_sub(NOTICED_WITHIN_SECS);
+        let to = now.saturating_add(NOTICED_WITHIN_SECS);
+        let gaps = self.gaps_of_lost_node(Span { from, to });
+        gaps.is_empty() || self.put_notes(log, &gaps).await
+    }
+
+    fn gaps_of_lost_node(&self, span: Span) -> Vec<Note<'static>> {
+        let gap = Gap { cause: Cause::NodeLost, span };
+        let has_old_rules = self.state.totals().has_old_rules();
+        let mut notes = Vec::new();
+        for (_, limit) in self.loaded().policy.api_limits() {
+            match limit.keep {
+                None => {}
+                Some(_) if has_old_rules => notes.push(Note::Mark(limit.id, span)),
+                Some(_) => notes.push(Note::Gap(Concerned::all(limit.id), gap)),
+            }
+        }
+        notes
     }
 
     /// The nodes that count as away, each with the second from which it may owe something.

@@ -128,10 +128,10 @@ impl Service {
         self.check.local.in_debt.notified().await;
     }
 
-    /// For each kept limit, when its totals would be wrong if this node were lost now.
+    /// For each limit with totals, when its totals would be wrong if this node were lost now.
     pub fn totals_at_risk(&self) -> BTreeMap<LimitId, Span> {
         let mut at_risk = self.lock_debts().at_risk(seconds_of(self.now().calendar()));
-        at_risk.retain(|limit, _| self.state.totals().series_of(*limit).is_some());
+        at_risk.retain(|limit, span| self.state.totals().has(Concerned::all(*limit), *span));
         at_risk
     }
 

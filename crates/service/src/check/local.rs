@@ -238,9 +238,8 @@ impl Service {
         }
 
         // A node that leaves could never bill what it admits.
-        let charges = requests.operands(index).charges;
-        if self.state.totals().keeps_any(charges)
-            && (self.check.leave.is_closed() || self.peers().is_removed())
+        if (self.check.leave.is_closed() || self.peers().is_removed())
+            && requests.concerns_totals(index, self.state.totals())
         {
             return Fallback::Fail(problem);
         }
@@ -266,6 +265,7 @@ impl Service {
             _ => {}
         }
 
+        let charges = requests.operands(index).charges;
         let mut settings =
             charges.iter().map(|charge| requests.when_unavailable(loaded, index, charge));
         let may_decide = item.local.is_none();

@@ -65,11 +65,14 @@ impl Service {
         }
     }
 
-    /// Returns whether the log has taken the standing.
-    async fn put_standing(&self, log: &dyn Consensus, node: u64, standing: Standing) -> bool {
-        let group = group_of(&[Note::Standing(node, standing)]);
+    /// Returns whether the log has taken the notes.
+    pub(super) async fn put_notes(&self, log: &dyn Consensus, notes: &[Note<'_>]) -> bool {
         let version = self.loaded().policy.log_version();
-        matches!(log.perform(&group, version, None, None).await, Ok(Ok(_)))
+        matches!(log.perform(&group_of(notes), version, None, None).await, Ok(Ok(_)))
+    }
+
+    async fn put_standing(&self, log: &dyn Consensus, node: u64, standing: Standing) -> bool {
+        self.put_notes(log, &[Note::Standing(node, standing)]).await
     }
 
     fn owes_nothing(&self) -> bool {

@@ -73,6 +73,16 @@ impl Namer<'_> {
 }
 
 impl Requests {
+    /// Whether an item may change totals, or leave them a gap because a limit is off.
+    #[cold]
+    pub(super) fn concerns_totals(&self, index: usize, totals: &Totals) -> bool {
+        let mut passes_unbilled = false;
+        self.with_unbilled_parts(index, &mut |_| passes_unbilled = true);
+        self.is_charged(index)
+            && (totals.keeps_any(self.operands(index).charges)
+                || passes_unbilled && totals.is_in_use())
+    }
+
     /// Those charges of an item that may add to a total without a name, with their positions.
     fn unnamed<'a>(
         &'a self,
@@ -371,7 +381,9 @@ impl Service {
             };
             // A refund that is left out makes a total too high.
             let cause = match requests.items[index].operation {
-                Operation::Amend { amend: Amend::Refund { .. }, .. } => Cause::InDoubt,
+                Operation::Amend { amend: Amend::GiveBack(_) | Amend::Refund { .. }, .. } => {
+                    Cause::InDoubt
+                }
                 _ => Cause::Off,
             };
             for (limit, concerned) in handle.unbilled(part, &loaded.context(namer.now), scratch) {

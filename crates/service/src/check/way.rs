@@ -103,6 +103,9 @@ impl<'a> Chooser<'a> {
         readings: &mut Vec<Reading>,
     ) -> Result<Way, Problem> {
         let item = &requests.items[index];
+        if self.is_closed && requests.concerns_totals(index, self.state.totals()) {
+            return Err(Problem::Undecided(Undecided::Stopping));
+        }
         if takes_own_table(Some(self.log), item) {
             return Ok(Way::OwnTable);
         }
@@ -111,9 +114,6 @@ impl<'a> Chooser<'a> {
         let command = requests.command(index);
         if item.deadline.is_some_and(|deadline| stamp.renew().time >= deadline) {
             return Err(Problem::Undecided(Undecided::Late));
-        }
-        if self.is_closed && self.state.totals().keeps_any(charges) {
-            return Err(Problem::Undecided(Undecided::Stopping));
         }
         if charges.len() > CHARGES_MAX {
             // Refused here, because no node could apply a command above `CHARGES_MAX`.

@@ -20,6 +20,7 @@ use crate::totals::{
     Span, Total, Window, seconds_of,
 };
 
+mod directions;
 mod write_offs;
 
 const DAY: u32 = 86_400;

@@ -1,0 +1,146 @@
+//! Creates totals, and remembers when there was no memory for one.
+//!
+//! A refusal cannot name its customer, because that would take memory. So the series keeps its time,
+//! and a total that is created later gets that gap if its customer may be the one who was refused.
+
+use alloc::vec::Vec;
+
+use crate::allowance::{Allowance, TotalsHeadroom};
+use crate::charge::Charge;
+use crate::key::Key;
+use crate::time::Now;
+use crate::totals::{
+    Cause, Customer, Direction, Gap, SavedTotals, SeriesId, SeriesRecord, Span, Window,
+    has_capacity_everywhere, seconds_of,
+};
+
+use super::{Totals, lock};
+
+/// Names a total, which may not exist yet.
+#[derive(Clone, Copy)]
+pub(super) struct TotalName {
+    pub(super) series: SeriesId,
+    pub(super) key: Key,
+    pub(super) window: Window,
+}
+
+/// Why a total is needed.
+#[derive(Clone, Copy)]
+pub(super) struct Need {
+    /// The time of the requests that it is to count.
+    pub(super) span: Span,
+    /// How it is wrong if it is created only later.
+    pub(super) error: Direction,
+}
+
+impl Totals {
+    /// Creates a total, unless it exists. Without memory for it, this records a gap and returns
+    /// `None`.
+    pub(super) fn open(
+        &self,
+        head: &mut SavedTotals,
+        name: TotalName,
+        need: Need,
+        now: Now,
+        allowance: &Allowance,
+    ) -> Option<()> {
+        let TotalName { series, key, window } = name;
+        let has_total = self.with_customer(key, |customer| customer.units(window).is_some());
+        if has_total == Some(true) {
+            return Some(());
+        }
+
+        // A stranger has neither totals nor an account that an operator has recorded.
+        let last = self.with_customer(key, |customer| customer.totals.last().copied()).flatten();
+        let is_stranger = last.is_none() && !allowance.is_for_account;
+        let needed = if is_stranger { TotalsHeadroom::Any } else { TotalsHeadroom::Known };
+        let has_capacity = self.headroom_of(head, series, allowance) <= needed;
+        let record = &mut head.series.get_mut(&series)?.record;
+        if !has_capacity {
+            let refused = if is_stranger && !allowance.may_be_for_account {
+                &mut record.refused_strangers
+            } else {
+                &mut record.refused
+            };
+            let span = need.span.moved_into(window);
+            refused.insert(Gap { cause: Cause::NoCapacity, span });
+            if need.error != Direction::TooLow && self.has_format_7() {
+                refused.insert(Gap { cause: Cause::InDoubt, span });
+            }
+            return None;
+        }
+
+        // Late charges open totals out of order. Then a customer with totals may have had none when
+        // strangers were refused.
+        let mut was_stranger = is_stranger;
+        if self.has_format_7() {
+            was_stranger |= last.is_some_and(|last| window < last.window);
+            if is_stranger && window.ends_at <= seconds_of(now.calendar()) {
+                extend_refusals_to_all(record, window.ends_at);
+            }
+        }
+
+        let as_stranger = record.refused_strangers.within(window).filter(|_| was_stranger);
+        let gaps: Vec<Gap> = record.refused.within(window).chain(as_stranger).collect();
+        let generation = record.erasures;
+        self.change(head, key, |customer| {
+            let customer = customer.get_or_insert_with(|| Customer::new(series, generation));
+            customer.open(window, now);
+            for gap in gaps {
+                customer.note_gap(window, gap);
+            }
+        });
+        Some(())
+    }
+
+    /// Gives the first total of a link the gaps of strangers, unless the totals of its chain show
+    /// that the customer was not refused in this window.
+    pub(super) fn inherit_refusals(&self, key: Key, window: Window, links: &[Charge]) {
+        let was_known = |link: &Charge| {
+            let pays_first = link.on.link().is_some_and(|link| link.rank == 0);
+            let is_witness = |customer: &Customer| {
+                let is_whole = pays_first && customer.own_gaps(window).is_empty();
+                customer.totals.first().is_some_and(|first| first.window < window || is_whole)
+            };
+            self.with_customer(link.key, is_witness) == Some(true)
+        };
+        let Some(series) = self.series_of_total(key, Some(window)) else { return };
+        if links.iter().any(was_known) {
+            return;
+        }
+
+        let mut head = lock(&self.head);
+        let Some(series) = head.series.get(&series) else { return };
+        let gaps: Vec<Gap> = series.record.refused_strangers.within(window).collect();
+        self.change(&mut head, key, |customer| {
+            if let Some(customer) = customer {
+                for gap in gaps {
+                    customer.note_gap(window, gap);
+                }
+            }
+        });
+    }
+
+    /// Which new totals still fit into the memory for the API of a series.
+    pub(super) fn headroom_of(
+        &self,
+        head: &mut SavedTotals,
+        series: SeriesId,
+        allowance: &Allowance,
+    ) -> TotalsHeadroom {
+        let is_far_from_full = allowance.max == 0;
+        if is_far_from_full || has_capacity_everywhere(self.bytes(), allowance) {
+            return allowance.totals;
+        }
+
+        let memory = head.memory_of(series, allowance);
+        memory.map_or(TotalsHeadroom::None, |memory| memory.left(allowance.totals))
+    }
+}
+
+/// Lets the refusals of strangers from this second on concern all who get a total later.
+fn extend_refusals_to_all(record: &mut SeriesRecord, from: u32) {
+    for gap in record.refused_strangers.within(Window { opens_at: from, ends_at: u32::MAX }) {
+        record.refused.insert(gap);
+    }
+}

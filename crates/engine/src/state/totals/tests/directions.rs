@@ -1,0 +1,166 @@
+//! Whatever a total misses, a gap says so, and has the right direction.
+
+use alloc::collections::BTreeMap;
+
+use crate::totals::{Concerned, Direction};
+
+use super::*;
+
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    Check(u64, u64),
+    Refund(u64, u64),
+    /// A node allows a request by itself.
+    Admit(u64, u64),
+    /// That node charges what it has allowed.
+    Pay,
+    /// That node is lost.
+    Lose,
+    Keep(bool),
+    Memory(TotalsHeadroom),
+    Wait(u32),
+}
+
+fn events() -> impl Strategy<Value = Vec<Event>> {
+    let request = || (0..2_u64, 1..9_u64);
+    let headrooms = [TotalsHeadroom::Any, TotalsHeadroom::Known, TotalsHeadroom::None];
+    let event = prop_oneof![
+        3 => request().prop_map(|(customer, units)| Event::Check(customer, units)),
+        3 => request().prop_map(|(customer, units)| Event::Refund(customer, units)),
+        2 => request().prop_map(|(customer, units)| Event::Admit(customer, units)),
+        1 => Just(Event::Pay),
+        1 => Just(Event::Lose),
+        3 => any::<bool>().prop_map(Event::Keep),
+        2 => prop::sample::select(headrooms.to_vec()).prop_map(Event::Memory),
+        3 => (1..600_u32).prop_map(Event::Wait),
+    ];
+    prop::collection::vec(event, 1..25)
+}
+
+struct Trial {
+    node: Node,
+    /// The units that each customer was told of, by window.
+    told: BTreeMap<(u64, Window), i64>,
+    owed: Vec<(Charge, Now)>,
+}
+
+impl Trial {
+    fn shortly_before_midnight() -> Self {
+        let mut node = Node::at_noon();
+        node.pass(DAY / 2 - 500);
+        Self { node, told: BTreeMap::new(), owed: Vec::new() }
+    }
+
+    fn tell(&mut self, customer: u64, units: i64) {
+        let window = Window::first(&self.node.charge(customer, 0)).unwrap();
+        *self.told.entry((customer, window)).or_default() += units;
+    }
+
+    fn amend(&self, amend: Amend, charge: Charge) {
+        self.node.apply(Command::Amend { charges: 1, amend, id: None }, charge, None);
+    }
+
+    fn take(&mut self, event: Event) {
+        match event {
+            Event::Check(customer, units) => {
+                self.node.check(customer, units);
+                self.tell(customer, units.cast_signed());
+            }
+            // Only what was billed can be refunded.
+            Event::Refund(customer, _) if self.node.days(customer).is_empty() => {}
+            Event::Refund(customer, units) => {
+                self.amend(Amend::GiveBack(units), self.node.charge(customer, 0));
+                self.tell(customer, -units.cast_signed());
+            }
+            Event::Admit(customer, units) => {
+                self.owed.push((self.node.charge(customer, units), self.node.now));
+                self.tell(customer, units.cast_signed());
+            }
+            Event::Pay => {
+                for (charge, admitted) in core::mem::take(&mut self.owed) {
+                    self.amend(Amend::Late(admitted.into()), charge);
+                }
+            }
+            Event::Lose => {
+                for (_, admitted) in core::mem::take(&mut self.owed) {
+                    let span = Span::at(seconds_of(admitted.utc));
+                    let note =
+                        Note::Gap(Concerned::all(LIMIT), Gap { cause: Cause::NodeLost, span });
+                    self.node.state.totals.take_note(
+                        note,
+                        self.node.now,
+                        &mut Allowance::default(),
+                    );
+                }
+            }
+            Event::Keep(is_kept) => self.node.keep(is_kept),
+            Event::Memory(headroom) => self.node.headroom = headroom,
+            Event::Wait(seconds) => self.node.pass(seconds),
+        }
+    }
+
+    fn judge(&self) -> Result<(), TestCaseError> {
+        let totals = &self.node.state.totals;
+        let series = &totals.head().series[&SERIES];
+        for (&(customer, window), &told) in &self.told {
+            let row = |found: &Customer| Some((found.units(window)?, found.gaps(window, series)));
+            let Some((billed, gaps)) = totals.with_customer(key(customer), row).flatten() else {
+                // An export names these gaps, and the end of a series.
+                let is_named = series.gaps_of_absent().any(|gap| gap.within(window).is_some())
+                    || series.ended_at.is_some_and(|ended_at| ended_at < window.ends_at);
+                prop_assert!(told == 0 || is_named, "{told} units of {customer} have no row");
+                continue;
+            };
+
+            let error = if billed < told { Direction::TooLow } else { Direction::TooHigh };
+            let is_covered = [Some(error), Some(Direction::Both)].contains(&Direction::of(&gaps));
+            prop_assert!(billed == told || is_covered, "billed {billed}, told {told}: {gaps:?}");
+        }
+        Ok(())
+    }
+}
+
+/// Regression: a late charge made a refused stranger known, so its next total lacked the gap.
+#[test]
+fn totals_that_are_opened_out_of_order_keep_the_gaps_of_strangers() {
+    use Event::*;
+
+    let (tight, ample) = (Memory(TotalsHeadroom::Known), Memory(TotalsHeadroom::Any));
+    let late_first = [Admit(0, 1), Wait(600), tight, Check(0, 1), ample, Pay, Check(0, 1)];
+    let late_last = [tight, Check(0, 1), ample, Admit(0, 1), Wait(600), Check(0, 1), Pay];
+    for events in [late_first, late_last] {
+        let mut trial = Trial::shortly_before_midnight();
+        events.into_iter().for_each(|event| trial.take(event));
+        trial.judge().unwrap();
+    }
+}
+
+/// Regression: only the new series got the gap.
+#[test]
+fn a_lost_node_marks_the_series_that_its_limit_had_then() {
+    let mut trial = Trial::shortly_before_midnight();
+    for event in [Event::Check(0, 1), Event::Admit(0, 5), Event::Wait(1000)] {
+        trial.take(event);
+    }
+    let series = Series { keep: 3 * DAY, ..Series::default() };
+    let other_keys = KeptLimit { limit: LIMIT, id: SeriesId(78), series, charged_since: None };
+    trial.node.state.totals.keep(vec![other_keys], trial.node.second());
+
+    trial.take(Event::Lose);
+    assert_eq!(trial.node.days(0), [(1, false)]);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(crate::test_effort::test_effort(1000, 100_000)))]
+
+    /// Regression: a missed refund left a row that was `too_low`, and the debts of a node left no trace
+    /// once their limit was removed.
+    #[test]
+    fn a_total_differs_from_the_ledger_only_in_the_direction_of_its_gaps(events in events()) {
+        let mut trial = Trial::shortly_before_midnight();
+        for event in events.into_iter().chain([Event::Pay]) {
+            trial.take(event);
+        }
+        trial.judge()?;
+    }
+}
