@@ -177,6 +177,11 @@ impl Totals {
             // From this second until now, the limit may have been charged without totals.
             let missed_from = if earlier.is_some() { ended_at } else { charged_since };
             if let Some(mut earlier) = earlier {
+                // Payments are totalled in any case, so their series go on without `keep`. A shorter
+                // time would remove rows that may not be billed yet.
+                if !series.is_listed() && self.has_format_7() {
+                    series.keep = earlier.keep;
+                }
                 if !self.has_old_rules() {
                     earlier.note_edit(&series, now);
                 }

@@ -182,6 +182,10 @@ impl Payments<'_> {
     fn give_back(&mut self, link: &Charge, chain: &SplitChain<'_>, part: u64, now: Now) -> u64 {
         if link.quota.kind() == Kind::Prepaid {
             let books = self.books;
+            if books.holds.have_begun() && books.with_balance(link.key, |_| ()).is_none() {
+                // The balance was given up, but its total is still billed.
+                return part.min(self.paid(link, chain, now));
+            }
             let paid_later = chain.window.map_or(0, |window| self.paid_after(link, window));
             return books.refund(self.transfer(link, part, chain.window, now), paid_later);
         }

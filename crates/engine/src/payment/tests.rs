@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use crate::allowance::Allowance;
 use crate::charge::{Amend, LimitId, Sharing};
 use crate::command::{Command, Outcome};
-use crate::credits::{OPEN_GRANTS_MAX, OrderError, Ordered, REMEMBERED_FOR};
+use crate::credits::{OPEN_GRANTS_MAX, Order, OrderError, Ordered, REMEMBERED_FOR};
 use crate::decision::{Refusal, Retry};
 use crate::holds::CustomerId;
 use crate::quota::{Kind, Quota, UNITS_MAX};
@@ -20,7 +20,7 @@ use crate::session::RequestId;
 use crate::time::Nanos;
 use crate::totals::{Note, PAGES, Window};
 
-use shop::{DAY, MIDNIGHT, Shop, key};
+use shop::{CREDITS, DAY, MIDNIGHT, Shop, key};
 
 const PLAN: u64 = 60;
 const OVERAGE: u64 = 50;
@@ -49,6 +49,19 @@ fn a_stranger_who_was_refused_gets_the_gap_on_each_link() {
         });
         assert_eq!(gaps, Some(1), "link {rank}");
     }
+}
+
+/// Regression: the total stayed as it was.
+#[test]
+fn a_refund_lowers_the_total_of_a_balance_that_was_given_up() {
+    let mut shop = Shop::new([PLAN, OVERAGE]);
+    shop.grant(1, 30, None).unwrap();
+    assert_eq!(shop.check(80), Some([60, 20, 0]));
+    shop.state.credits().perform(&Order::GiveUp(CREDITS), shop.second()).unwrap();
+
+    let refund = Command::Amend { charges: 3, amend: Amend::GiveBack(25), id: None };
+    shop.apply(refund, &shop.links(0), None);
+    assert_eq!(shop.totals()[0], [55, 0, 0]);
 }
 
 /// Regression: the check was refused until the sweep had moved the table's horizon.

@@ -84,6 +84,9 @@ pub enum Cause {
     MaybeUncharged = 12,
     /// As [`Cause::InDoubt`], for a denied request that the log may have charged.
     MaybeUnrefunded = 13,
+    /// As [`Cause::NotKept`], in a window that had `keep` before. A refund of those earlier units may
+    /// have gone elsewhere. It is derived from that cause, and never stored.
+    NoLongerKept = 14,
 }
 
 /// How a total may differ from what callers were told.
@@ -116,7 +119,7 @@ impl Direction {
 
 impl Cause {
     /// All causes with their words in exports, in the order of their numbers.
-    pub const ALL: [(Self, &'static str); 14] = [
+    pub const ALL: [(Self, &'static str); 15] = [
         (Self::Unknown, "unknown"),
         (Self::NoCapacity, "no_room"),
         (Self::WriteOff, "write_off"),
@@ -131,6 +134,7 @@ impl Cause {
         (Self::OtherMeter, "other_meter"),
         (Self::MaybeUncharged, "in_doubt"),
         (Self::MaybeUnrefunded, "in_doubt"),
+        (Self::NoLongerKept, "not_kept"),
     ];
 
     /// How its gap may have changed a total. Whatever can lose a refund can make one too high.
@@ -149,6 +153,7 @@ impl Cause {
             | Self::Crash
             | Self::InDoubt
             | Self::NodeLost
+            | Self::NoLongerKept
             | Self::OtherMeter => Direction::Both,
         }
     }

@@ -144,7 +144,13 @@ impl Series {
             span: Span { from: window.opens_at, to },
         });
 
-        self.record.gaps.within(window).chain(marked).chain(ended).chain(mixed)
+        let all = self.record.gaps.within(window).chain(marked).chain(ended).chain(mixed);
+        all.map(move |gap| match gap.cause {
+            Cause::NotKept if gap.span.from > window.opens_at => {
+                Gap { cause: Cause::NoLongerKept, ..gap }
+            }
+            _ => gap,
+        })
     }
 
     /// The gaps in which a customer may have used units and have got no total.

@@ -2,7 +2,7 @@
 
 use alloc::collections::BTreeMap;
 
-use crate::totals::{Concerned, Direction};
+use crate::totals::{Concerned, Direction, UNLISTED_KEEP};
 
 use super::*;
 
@@ -133,6 +133,37 @@ fn totals_that_are_opened_out_of_order_keep_the_gaps_of_strangers() {
         events.into_iter().for_each(|event| trial.take(event));
         trial.judge().unwrap();
     }
+}
+
+/// Regression: after a renaming, refunds went to the new limit, and the old row said `too_low`.
+#[test]
+fn a_window_that_loses_its_keep_may_be_too_high_but_not_one_that_gains_it() {
+    let mut node = Node::at_noon();
+    node.keep(false);
+    node.pass(DAY);
+    node.keep(true);
+
+    let series = &node.state.totals.head().series[&SERIES];
+    let directions = [NOON, NOON + DAY].map(|second| {
+        let opens_at = second / DAY * DAY;
+        Direction::of(&Vec::from_iter(series.gaps(Window { opens_at, ends_at: opens_at + DAY })))
+    });
+    assert_eq!(directions, [Some(Direction::Both), Some(Direction::TooLow)]);
+}
+
+/// Regression: its final rows were removed within minutes.
+#[test]
+fn a_payment_that_loses_its_keep_keeps_its_totals() {
+    let mut node = Node::at_noon();
+    node.check(0, 50);
+    node.pass(2 * DAY);
+    let series = Series { keep: UNLISTED_KEEP, ..Series::default() };
+    let unlisted = KeptLimit { limit: LIMIT, id: SERIES, series, charged_since: None };
+    node.state.totals.keep(vec![unlisted], node.second());
+
+    (0..PAGES).for_each(|_| node.pass(1));
+    assert_eq!(node.days(0), [(50, true)]);
+    assert!(node.state.totals.is_listed(LIMIT));
 }
 
 /// Regression: only the new series got the gap.
