@@ -331,6 +331,34 @@ fn a_crash_before_the_first_snapshot_leaves_a_gap_since_the_start() {
     assert!(listed.stderr.contains("gap from 2023-11-14T22:13:20Z"), "{listed:?}");
 }
 
+/// Regression: the series was lost with its totals, so the limit came back with complete rows.
+#[test]
+fn a_crash_leaves_a_gap_for_a_new_limit_that_was_removed_again() {
+    let without_plan = Vec::from_iter(POLICY.lines().filter(|line| !line.starts_with("plan =")));
+    let without_plan = without_plan.join("\n");
+    for first in [POLICY, &without_plan] {
+        avoid_midnight();
+        let directory = Directory::new("billing-lost-series");
+        let data = format!("--data={}/data", directory.0.display());
+        let start = || serve_policy(&directory.write("p.toml", first), &[&data]);
+        let apply = |daemon: &Daemon, text: &str| {
+            operate(daemon, &format!("policy apply {}", directory.write("new.toml", text))).ok();
+        };
+
+        let daemon = start();
+        apply(&daemon, POLICY);
+        ask(&daemon, "check shop / account=acme --cost 50").ok();
+        apply(&daemon, &without_plan);
+        drop(daemon);
+
+        let daemon = start();
+        apply(&daemon, POLICY);
+        ask(&daemon, "check shop / account=acme --cost 7").ok();
+        let rows = rows(&daemon, "shop");
+        assert!(rows[0].starts_with("plan.month 7 ") && rows[0].contains("crash"), "{rows:?}");
+    }
+}
+
 #[test]
 fn erasing_by_a_key_leaves_no_name_and_no_id() {
     let directory = Directory::new("billing-erase");

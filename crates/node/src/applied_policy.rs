@@ -16,6 +16,7 @@ use tollkeeper_service::{NoCapacity, NodeReason, ReplaceError, Service, check_ba
 
 use super::StartError;
 use super::cluster::host::PolicySources;
+use super::snapshotter::{save_new_series, series_of};
 
 /// The name of its file in the data directory.
 const FILE_NAME: &str = "applied-policy";
@@ -147,6 +148,7 @@ impl AppliedPolicy {
         let origin = format!("{origin}, by `policy apply`");
         check_balances(service.state(), &policy).map_err(ReplaceError::from)?;
         let language = policy.language();
+        let series = series_of(service.state());
         let prepared = service.prepare_policy(policy, service.numbers())?;
 
         if let Some(instance) = &self.instance {
@@ -164,6 +166,7 @@ impl AppliedPolicy {
             return Err(error.into());
         }
         own.1 = true;
+        save_new_series(service, &series);
         Ok(version)
     }
 
@@ -180,10 +183,12 @@ impl AppliedPolicy {
             logging::info!("the policy's files have not changed, so the applied policy stays");
             return Ok(());
         }
+        let series = series_of(service.state());
         service.reload(policy, origin, clock::wall_now())?;
         let (_, was_applied) = core::mem::replace(&mut *own, (version, false));
         // If this fails, the next start finds that the files have changed.
         let _ = was_applied.then(|| self.save(None));
+        save_new_series(service, &series);
         Ok(())
     }
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use tollkeeper_disk::has_instance;
 use tollkeeper_engine::allowance::Allowance;
+use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::time::SECOND;
 use tollkeeper_engine::totals::{Cause, Concerned, Gap, Span, seconds_of};
 use tollkeeper_platform::clock::SystemClock;
@@ -95,8 +96,10 @@ fn note_crash(service: &Service, started_at: u32) {
 
     let span = Span::at(started_at).joined(Span::at(seconds_of(now.calendar())));
     let gap = Gap { cause: Cause::Crash, span };
-    for limit in service.loaded().policy.limits() {
-        totals.note_gap(Concerned::all(limit.id), gap, now, &Allowance::NONE);
+    // The inline limit stands for those that were removed since.
+    let loaded = service.loaded();
+    for limit in loaded.policy.limits().iter().map(|limit| limit.id).chain([LimitId::INLINE]) {
+        totals.note_gap(Concerned::all(limit), gap, now, &Allowance::NONE);
     }
 }
 

@@ -461,7 +461,7 @@ fn start_savers(
         on_disk_space,
     )
     .map_err(failed("file of operator changes"))?;
-    let snapshotter = Snapshotter::start(home, service, config.snapshot_interval)
+    let snapshotter = Snapshotter::start(home, service, config.snapshot_interval, &restored.series)
         .map_err(failed("thread for snapshots"))?;
     if service.change_queue().waits_for_disk_space() {
         // Its failure shows in the metrics, also while no request arrives.

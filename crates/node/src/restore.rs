@@ -2,6 +2,8 @@
 //! operator changes made since. It also continues the numbers of permits and sessions, so that none
 //! is used twice.
 
+use std::collections::BTreeSet;
+
 use tollkeeper_cluster::saved_lead;
 use tollkeeper_disk::{ChangeRecord, DataDirectory, LimitName, Restore};
 use tollkeeper_engine::charge::{Amend, Charge};
@@ -9,11 +11,13 @@ use tollkeeper_engine::group::{Command, Details, Operands, Outcome};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::state::{Contents, State};
 use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime};
+use tollkeeper_engine::totals::SeriesId;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::{LimitInfo, OperatorChange, OperatorRecords, Policy, SetCounters};
 use tollkeeper_service::check_balances;
 
 use super::StartError;
+use super::snapshotter::series_of;
 
 /// A restart skips this many numbers, because permits and sessions that were created after the
 /// snapshot may have them. No node creates so many between two snapshots, and there are enough
@@ -40,6 +44,8 @@ pub(super) struct Restored {
     pub(super) sets: Vec<ChangeRecord>,
     /// What operators have recorded.
     pub(super) records: OperatorRecords,
+    /// The series of totals in the snapshot.
+    pub(super) series: BTreeSet<SeriesId>,
     /// The time in the snapshot.
     saved: Now,
 }
@@ -66,6 +72,7 @@ pub(super) fn restore(
         *number = number.saturating_add(SKIPPED_NUMBERS).max(number_at(wall));
     }
     state.restore(contents);
+    restored.series = series_of(state);
     state.note_time(restored.saved);
     if which == Restore::Previous {
         state.totals().note_restore(wall);

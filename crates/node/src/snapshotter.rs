@@ -1,9 +1,12 @@
 //! The thread that writes snapshots of the table: at intervals, and when an operator asks.
 //!
+//! A limit that begins to keep totals gets a snapshot at once. Otherwise a crash could lose its whole
+//! series, and so leave nothing that could have a gap.
+//!
 //! It works in short steps, and after each one it rests for as long as the step took
 //! (`disk::pacer`). So on a busy machine no worker waits for it longer than a step.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
@@ -13,7 +16,9 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tollkeeper_cluster::{SnapshotPoint, capture};
 use tollkeeper_disk::{DataDirectory, SNAPSHOTS_KEPT, pacer};
+use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::Now;
+use tollkeeper_engine::totals::SeriesId;
 use tollkeeper_platform::clock::{self, SystemClock};
 use tollkeeper_platform::logging;
 use tollkeeper_platform::priority::Priority;
@@ -39,7 +44,8 @@ pub(super) struct Snapshotter {
 }
 
 impl Snapshotter {
-    /// Starts the thread, and lets frontends ask for snapshots.
+    /// Starts the thread, and lets frontends ask for snapshots. `saved_series` are those of the last
+    /// snapshot.
     ///
     /// # Errors
     /// If the operating system cannot start a thread.
@@ -47,6 +53,7 @@ impl Snapshotter {
         home: DataDirectory,
         service: &Arc<Service>,
         interval: Duration,
+        saved_series: &BTreeSet<SeriesId>,
     ) -> std::io::Result<Self> {
         let (commands, received) = mpsc::channel();
         let sender = commands.clone();
@@ -57,12 +64,17 @@ impl Snapshotter {
             answer
         };
         service.save_snapshots_with(Box::new(request_snapshot));
-        let writer = SnapshotSaver {
+        let mut writer = SnapshotSaver {
             home,
             service: Arc::clone(service),
             saved_activity: activity(service),
             last_changes: VecDeque::new(),
         };
+        if !series_of(service.state()).is_subset(saved_series) {
+            // A failure is logged, and tried again after the interval.
+            let _ = writer.save(&mut std::thread::yield_now);
+        }
+
         let thread = std::thread::Builder::new().name("snapshots".to_owned());
         let thread = thread.spawn(move || writer.run(interval, &received))?;
         Ok(Self { commands, thread })
@@ -78,6 +90,21 @@ impl Snapshotter {
             );
             false
         })
+    }
+}
+
+/// The series of totals that a state has.
+pub(super) fn series_of(state: &State) -> BTreeSet<SeriesId> {
+    state.totals().lock_head().series.keys().copied().collect()
+}
+
+/// Waits for a snapshot if a new policy has added to the series that were there `before`. This blocks.
+pub(super) fn save_new_series(service: &Service, before: &BTreeSet<SeriesId>) {
+    if !series_of(service.state()).is_subset(before)
+        && let Some(snapshot) = service.request_snapshot()
+    {
+        // A failure is logged, and tried again after the interval.
+        let _ = snapshot.blocking_recv();
     }
 }
 

@@ -45,7 +45,8 @@ impl Totals {
     /// Records the gap of all customers of a limit in the series that it had before, with other keys.
     pub(super) fn mark_predecessors(&self, head: &mut SavedTotals, id: SeriesId, gap: Gap) {
         let Some(present) = head.series.get(&id).filter(|_| self.has_format_7()) else { return };
-        let (api, limit) = (present.api.clone(), present.limit.clone());
+        let api = present.api.clone();
+        let limit = present.limit.clone();
         for series in head.series.values_mut() {
             if has_ended_since(series, gap.span.from) && series.api == api && series.limit == limit
             {
