@@ -42,7 +42,7 @@ const ARROWS: &[(&str, &str)] = &[
     ("crates/platform/src/metrics/cells.rs", "platform::metrics::cells"),
     ("crates/platform/src/tls", "platform::tls engine::hex"),
     // Decisions know nothing of TLS, of the format of metrics, or of the log.
-    ("crates/redis", "redis engine platform::clock"),
+    ("crates/redis", "redis engine platform::clock platform::priority"),
     ("crates/service", "service redis policy engine platform::clock platform::metrics::cells"),
     ("crates/node/src/config", "node::config policy engine"),
     // Commands print the HTTP frontend's answers, and inspect files without a server.
@@ -127,7 +127,7 @@ const CRATES: &[(&str, &str)] = &[
     (
         "rustix",
         "crates/platform/src/clock/os.rs crates/disk/src/files.rs crates/disk/src/removal.rs \
-         crates/engine/src/table/pool.rs crates/load/src/timer.rs crates/redis/src/slow.rs",
+         crates/engine/src/table/pool.rs crates/load/src/timer.rs crates/platform/src/priority.rs",
     ),
     ("rusqlite", "crates/node/src/history"),
     ("rcgen", "crates/platform/src/tls/issue.rs"),

@@ -7,7 +7,7 @@ mod statements;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tollkeeper_engine::credits::{NewGrant, Order, Ordered};
 use tollkeeper_engine::group::Undecided;
 use tollkeeper_engine::totals::{SeriesId, seconds_of};
@@ -100,9 +100,10 @@ pub(super) async fn give_up(port: &AdminPort, request: HttpRequest) -> HttpResul
     let mut pause = Duration::ZERO;
     for order in off_thread(move || service.orders_to_give_up(series)).await? {
         sleep(pause).await;
-        let began = Instant::now();
+        let began = port.service.uptime();
         place_order(port, &request, order).await?;
-        pause = (began.elapsed() * PAUSES_PER_STEP).min(PAUSE_MAX);
+        let step = Duration::from_nanos(port.service.uptime().get().saturating_sub(began.get()));
+        pause = (step * PAUSES_PER_STEP).min(PAUSE_MAX);
     }
     Ok(respond_json(&CreditsGivenUp { customers }))
 }
