@@ -325,6 +325,14 @@ fn bills_campaign() {
     run_campaign(Scenario::Bills);
 }
 
+/// Regression: a late charge opened tomorrow's counters before the log's midnight, so today's overage
+/// passed its ceiling.
+#[test]
+fn bills_keep_their_ceiling_while_the_log_is_behind_a_node() {
+    let report = run_on_own_thread(56, Scenario::Bills, false);
+    assert!(!matches!(report.verdict, Verdict::Violated(_)), "{}", summary(&report));
+}
+
 /// The same with full memory, where a limit that says `deny` loses no unit.
 #[test]
 fn full_memory_seeds() {

@@ -9,7 +9,7 @@ use alloc::vec::Vec;
 use crate::charge::Charge;
 use crate::numbering::{Edition, Numbering};
 use crate::time::Now;
-use crate::totals::{Span, seconds_of, time_of};
+use crate::totals::{Span, Window, seconds_of, time_of};
 
 /// The serial number of an admission whose units no private counter has.
 pub(super) const UNCOUNTED: u64 = 0;
@@ -97,6 +97,14 @@ impl Admission {
     /// The seconds from its first request to its last.
     pub(super) fn span(&self) -> Span {
         Span::at(self.since).joined(Span::at(seconds_of(self.at.calendar())))
+    }
+
+    /// Whether it belongs to a calendar window that has not opened at this second. After an outage,
+    /// the log's time may be behind that of the answers.
+    pub(super) fn is_early(&self, second: u32) -> bool {
+        let admitted = self.span().to;
+        let mut windows = self.charges.iter().filter_map(|charge| Window::at(charge, admitted));
+        admitted > second && windows.any(|window| window.opens_at > second)
     }
 
     /// Its charges, and then its first links.

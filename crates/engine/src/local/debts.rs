@@ -86,7 +86,11 @@ impl Local {
             {
                 admission.move_to(second);
             }
-            if correction.charges().iter().all(|charge| current_quota(charge).is_some()) {
+            if matches!(&correction, Correction::Charge(admission, _) if admission.is_early(second))
+            {
+                // It would open the next window's counter, and so renew the quota of this window.
+                self.correct(correction);
+            } else if correction.charges().iter().all(|charge| current_quota(charge).is_some()) {
                 correction.note_delay(second, &mut self.ledger);
                 correction.push_to(&mut payment.group, totals);
                 self.units_sent += correction.owed_units();
