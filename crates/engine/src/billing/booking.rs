@@ -36,10 +36,10 @@ use crate::kinds::Boundaries;
 use crate::quota::Quota;
 use crate::time::{Nanos, Now, SECOND, Timestamp};
 use crate::totals::{
-    Booking, Direction, SeriesId, Span, Window, is_billed, page_of, seconds_of, units_of_check,
+    Booking, Cause, Gap, SeriesId, Span, Window, is_billed, page_of, seconds_of, units_of_check,
 };
 
-use super::opening::{Need, TotalName};
+use super::opening::TotalName;
 use super::{Totals, lock};
 
 /// Units that a command adds to a total.
@@ -383,9 +383,10 @@ impl Totals {
         let window = original_window.or_else(|| self.window_at(charge, now));
         if let Some(window) = window {
             let allowance = &self.allowance_for(charge, allowance);
-            let error = if units < 0 { Direction::TooHigh } else { Direction::TooLow };
-            let need = Need { span: Span::at(now), error };
-            self.open(&mut head, TotalName { series, key, window }, need, at, allowance)?;
+            // Without a refund, a total that is created later is too high.
+            let cause = if units < 0 { Cause::InDoubt } else { Cause::NoCapacity };
+            let missed = Gap { cause, span: Span::at(now) };
+            self.open(&mut head, TotalName { series, key, window }, missed, at, allowance)?;
         }
 
         let booking = Booking { window, units, is_carried: original_window.is_none() };

@@ -19,7 +19,7 @@ use crate::memory::Holder;
 use crate::time::{Now, UtcTime};
 use crate::totals::{Cause, Concerned, Gap, Note, SavedTotals, Span, Unflushed, seconds_of};
 
-use super::opening::{Need, TotalName};
+use super::opening::TotalName;
 use super::{Totals, lock};
 
 /// The most nodes that are remembered as away. No cluster has so many members.
@@ -135,8 +135,7 @@ impl Totals {
             return self.mark_ended_series(&mut head, Some(key), gap);
         };
         let name = TotalName { series, key, window };
-        let need = Need { span: gap.span, error: gap.cause.direction() };
-        if self.open(&mut head, name, need, now, allowance).is_none() {
+        if self.open(&mut head, name, gap, now, allowance).is_none() {
             return;
         }
 

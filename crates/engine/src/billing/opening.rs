@@ -10,8 +10,8 @@ use crate::charge::Charge;
 use crate::key::Key;
 use crate::time::Now;
 use crate::totals::{
-    Cause, Customer, Direction, Gap, SavedTotals, SeriesId, SeriesRecord, Span, Window,
-    has_capacity_everywhere, seconds_of,
+    Cause, Customer, Gap, SavedTotals, SeriesId, SeriesRecord, Window, has_capacity_everywhere,
+    seconds_of,
 };
 
 use super::{Totals, lock};
@@ -24,23 +24,14 @@ pub(super) struct TotalName {
     pub(super) window: Window,
 }
 
-/// Why a total is needed.
-#[derive(Clone, Copy)]
-pub(super) struct Need {
-    /// The time of the requests that it is to count.
-    pub(super) span: Span,
-    /// How it is wrong if it is created only later.
-    pub(super) error: Direction,
-}
-
 impl Totals {
-    /// Creates a total, unless it exists. Without memory for it, this records a gap and returns
-    /// `None`.
+    /// Creates a total, unless it exists. Without memory for it, this records the gap `missed` and
+    /// returns `None`.
     pub(super) fn open(
         &self,
         head: &mut SavedTotals,
         name: TotalName,
-        need: Need,
+        missed: Gap,
         now: Now,
         allowance: &Allowance,
     ) -> Option<()> {
@@ -62,11 +53,8 @@ impl Totals {
             } else {
                 &mut record.refused
             };
-            let span = need.span.moved_into(window);
-            refused.insert(Gap { cause: Cause::NoCapacity, span });
-            if need.error != Direction::TooLow && self.has_format_7() {
-                refused.insert(Gap { cause: Cause::InDoubt, span });
-            }
+            let cause = if self.has_format_7() { missed.cause } else { Cause::NoCapacity };
+            refused.insert(Gap { cause, span: missed.span.moved_into(window) });
             return None;
         }
 

@@ -4,12 +4,10 @@ use crate::allowance::{Allowance, TotalsHeadroom};
 use crate::charge::Charge;
 use crate::key::Key;
 use crate::time::Now;
-use crate::totals::{
-    Cause, Concerned, Customer, Direction, Gap, SeriesId, Span, Window, seconds_of,
-};
+use crate::totals::{Cause, Concerned, Customer, Gap, SeriesId, Span, Window, seconds_of};
 
 use super::booking::signed;
-use super::opening::{Need, TotalName};
+use super::opening::TotalName;
 use super::{Totals, lock};
 
 impl Totals {
@@ -47,8 +45,8 @@ impl Totals {
         allowance: &Allowance,
     ) {
         let name = TotalName { series, key, window };
-        let need = Need { span: Span::at(seconds_of(now.calendar())), error: Direction::TooLow };
-        self.open(&mut lock(&self.head), name, need, now, allowance);
+        let missed = Gap { cause: Cause::NoCapacity, span: Span::at(seconds_of(now.calendar())) };
+        self.open(&mut lock(&self.head), name, missed, now, allowance);
     }
 
     /// Notes that the cost of a reservation's charge, which its total has, was never settled.

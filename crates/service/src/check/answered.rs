@@ -60,6 +60,8 @@ pub(super) struct Answered {
     pub(super) admission: Option<Admission>,
     /// Whether its client will not send it again by itself.
     pub(super) is_last: bool,
+    /// Whether it got no exact decision because one of its limits had no memory.
+    pub(super) lacks_memory: bool,
     /// From the request to its answer.
     pub(super) span: Span,
     /// The second of the answer by the machine's clock, if that is later and could not be followed.
@@ -261,7 +263,8 @@ impl Answered {
             Logged::Denied => charge.on.is_debt(),
             Logged::Nothing | Logged::Unknown => false,
         };
-        (!is_counted).then_some(Cause::Uncounted)
+        let cause = if self.lacks_memory { Cause::NoCapacity } else { Cause::Uncounted };
+        (!is_counted).then_some(cause)
     }
 
     /// Takes back what the log has given, as far as the caller was not told of it.
@@ -529,6 +532,7 @@ impl Service {
             told,
             admission,
             is_last: requests.is_last_attempt(index),
+            lacks_memory: false,
             span: Span::at(seconds_of(now.calendar())),
             by_machine: None,
             by_node: None,

@@ -123,6 +123,7 @@ impl Service {
         let mut local = self.lock_debts();
         let now = self.own_time(now);
         if let Problem::Refused(Refusal::TableFull { limit: full, .. }) = problem {
+            answered.lacks_memory = true;
             // Whoever has refused the counter has noted its gap.
             answered.kept.retain(|charge| full.is_some_and(|full| full != charge.limit));
             if let Some(admission) = answered.admission.take() {
