@@ -383,7 +383,7 @@ impl Totals {
         let window = original_window.or_else(|| self.window_at(charge, now));
         if let Some(window) = window {
             let allowance = &self.allowance_for(charge, allowance);
-            // Without a refund, a total that is created later is too high.
+            // If a refund finds no memory, a total that is created later is too high.
             let cause = if units < 0 { Cause::InDoubt } else { Cause::NoCapacity };
             let missed = Gap { cause, span: Span::at(now) };
             self.open(&mut head, TotalName { series, key, window }, missed, at, allowance)?;
