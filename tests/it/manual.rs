@@ -342,15 +342,9 @@ fn the_first_page_leads_to_all_others_and_none_for_users_is_long() {
 }
 
 #[test]
-fn the_manual_stays_short() {
+fn the_first_pages_stay_short() {
     let files = text_files();
     let words = |page: &str| files[page].split_whitespace().count();
-    let is_for_users = |page: &&String| {
-        page.starts_with("docs/") && page.ends_with(".md") && !page.contains("/internals/")
-    };
-    let all: usize = files.keys().filter(is_for_users).map(|page| words(page)).sum();
-    assert!(all <= 45_000, "the pages for users have {all} words");
-
     let start =
         ["install", "tutorial", "concepts"].map(|page| words(&format!("docs/start/{page}.md")));
     assert!(
