@@ -5,6 +5,7 @@
 //! *headroom* is the size that the disk allows. For example, with 100 MiB free, a log of 50 MiB and
 //! a next snapshot of 30 MiB, the headroom is 100 + 50 - 30 - 4 (`SPARE_BYTES`) = 116 MiB.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -17,6 +18,10 @@ const SPARE_BYTES: u64 = 4 << 20;
 /// A log counts as stuck once it has been full for this long. Until then, requests are only
 /// delayed.
 const STUCK_AFTER: Duration = Duration::from_secs(2);
+
+/// A log that will soon need a segment looks at the disk again once it has grown by this much. A busy
+/// log fills a small segment between two measurements, and a failed write would end the node.
+const UNMEASURED_BYTES_MAX: u64 = 64 << 10;
 
 /// How large the log may grow.
 pub struct LogBudget {
@@ -99,11 +104,18 @@ pub(super) struct BudgetedLog {
     pub(super) log: Arc<Log>,
     budget: LogBudget,
     last_measured: Mutex<DiskUse>,
+    /// The [`LogSize::unused`] at which the log's growth last caused a look at the disk.
+    unused_at_look: AtomicU64,
 }
 
 impl BudgetedLog {
     pub(super) fn new(log: Arc<Log>, budget: LogBudget) -> Self {
-        let new = Self { log, budget, last_measured: Mutex::default() };
+        let new = Self {
+            log,
+            budget,
+            last_measured: Mutex::default(),
+            unused_at_look: AtomicU64::new(u64::MAX),
+        };
         new.measure(0, Duration::ZERO);
         new
     }
@@ -124,6 +136,20 @@ impl BudgetedLog {
         measured
     }
 
+    /// Renews what is known of the disk, if the log has grown much since the last look.
+    fn follow_growth(&self, size: LogSize) {
+        // Relaxed: a look too many does no harm.
+        if self.unused_at_look.load(Ordering::Relaxed).abs_diff(size.unused) < UNMEASURED_BYTES_MAX
+        {
+            return;
+        }
+        self.unused_at_look.store(size.unused, Ordering::Relaxed);
+
+        let free = (self.budget.free_bytes)();
+        let mut known = self.last_measured.lock().unwrap_or_else(PoisonError::into_inner);
+        *known = DiskUse { log: size.bytes, free, ..*known };
+    }
+
     /// Whether the disk is too full for the log to grow, whatever its budget.
     pub(super) fn lacks_disk(&self) -> bool {
         !DiskUse { log_max: None, ..self.disk_use() }.allows(self.log.size(0))
@@ -136,7 +162,11 @@ impl BudgetedLog {
 
 impl LogCapacity for BudgetedLog {
     fn has_capacity_for(&self, bytes: usize) -> bool {
-        self.disk_use().allows(self.log.size(bytes as u64))
+        let size = self.log.size(bytes as u64);
+        if size.growth > 0 {
+            self.follow_growth(size);
+        }
+        self.disk_use().allows(size)
     }
 
     fn entry_bytes_max(&self) -> usize {

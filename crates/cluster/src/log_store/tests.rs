@@ -16,6 +16,7 @@ use openraft::{EntryPayload, OptionalSend, RaftLogReader, StorageError};
 use tollkeeper_disk::Directory;
 use tollkeeper_disk::log::{Log, Settings};
 
+use crate::log_budget::{BudgetedLog, LogBudget, LogCapacity};
 use crate::types::{
     ApplyResponse, EncodedEntry, LeaderId, LogEntry, LogId, Membership, Snapshot, SnapshotFile,
     SnapshotMeta, TypeConfig, Vote,
@@ -34,13 +35,17 @@ impl Drop for TempDirectory {
 }
 
 fn open(recent_bytes: usize) -> (TempDirectory, LogStore) {
+    open_with_segments(recent_bytes, 32 << 10)
+}
+
+fn open_with_segments(recent_bytes: usize, segment_bytes: u64) -> (TempDirectory, LogStore) {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let number = COUNT.fetch_add(1, Ordering::Relaxed);
     let name = format!("tollkeeper-log-store-{}-{number}", std::process::id());
     let directory = TempDirectory(std::env::temp_dir().join(name));
     let storage = Directory::open(&directory.0).unwrap();
     let settings = Settings {
-        segment_bytes: 32 << 10,
+        segment_bytes,
         recent_bytes,
         ..Settings::new([1; 16], directory.0.display().to_string(), [2; 16], number)
     };
@@ -187,5 +192,30 @@ fn long_reads_come_in_parts() {
             }
             assert!(store.complete(entry(entries).log_id, 0, &mut ahead).await.is_err());
         });
+    }
+}
+
+/// Regression: a busy log began a segment before the next measurement, and the failure ended the node.
+#[test]
+fn a_log_that_grows_between_two_measurements_finds_its_disk_full() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    for full_from in 0..20 {
+        let (_directory, mut store) = open_with_segments(0, 1 << 20);
+        let free = Arc::new(AtomicU64::new(1 << 30));
+        let disk = Arc::clone(&free);
+        let free_bytes = Box::new(move || Some(disk.load(Ordering::Relaxed)));
+        let log =
+            BudgetedLog::new(Arc::clone(&store.log), LogBudget { bytes_max: None, free_bytes });
+
+        for index in (0..30).take_while(|_| log.has_capacity_for(0)) {
+            if index == full_from {
+                free.store(0, Ordering::Relaxed);
+            }
+            let id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
+            let data = EntryPayload::Normal(EncodedEntry(Bytes::from(vec![0; 40_000])));
+            runtime.block_on(store.append([LogEntry::new(id, data)], IOFlushed::noop())).unwrap();
+        }
+        runtime.block_on(store.save_vote(&Vote::new(2, 1))).unwrap();
+        assert_eq!(store.log.size(0).segments, 1, "full from entry {full_from}");
     }
 }

@@ -111,6 +111,8 @@ pub struct LogSize {
     pub segments: usize,
     /// Their bytes.
     pub bytes: u64,
+    /// Bytes that will be left in the last one.
+    pub unused: u64,
     /// Bytes of the new segments that it will need.
     pub growth: u64,
 }
@@ -344,6 +346,7 @@ impl Log {
         LogSize {
             segments: shared.segments.len(),
             bytes: shared.segments.values().map(|segment| segment.bytes).sum(),
+            unused: shared.unused_bytes.saturating_sub(shared.unwritten_bytes + more),
             growth: needed.saturating_sub(shared.unused_bytes).next_multiple_of(self.segment_bytes),
         }
     }
