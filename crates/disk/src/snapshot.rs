@@ -379,7 +379,9 @@ impl SectionWriter {
         let mut customers =
             pages.flat_map(|page| sorted(page, |_, customer| customer.has_additions())).peekable();
         let has_unlisted = totals.series.values().any(|series| !series.is_listed());
-        let mut format = if head.is_some() || has_unlisted || customers.peek().is_some() {
+        let mut format = if totals.has_gap_of_format_7() {
+            Format::Seven
+        } else if head.is_some() || has_unlisted || customers.peek().is_some() {
             Format::Six
         } else {
             Format::Five
@@ -389,6 +391,9 @@ impl SectionWriter {
             head.encode_additions(out)
         })?;
         self.put_each(SectionKind::GapsOfCustomers, customers, pace, |out, (key, customer)| {
+            if customer.has_gap_of_format_7() {
+                format = Format::Seven;
+            }
             customer.encode_additions(key, out);
         })?;
 

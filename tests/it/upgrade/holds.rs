@@ -136,6 +136,36 @@ fn a_removal_beside_format_6_leaves_a_gap() {
     assert_eq!(rows[0]["gaps"][0]["cause"], "node_lost", "{rows:?}");
 }
 
+/// Regression: the release's gap said `too_low`, although it may stand for a refund.
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn only_gaps_from_after_the_upgrade_are_surely_too_low() {
+    let Some(old) = binary_of_format(6) else { return };
+    avoid_midnight();
+    let mut fleet = Fleet::plan("upgrade-directions", POLICY, 3).patient();
+    fleet.binaries[2] = old;
+    fleet.init(3);
+    let pass_while_off = |fleet: &Fleet, node, account: &str| {
+        operate(fleet.node(node), &format!("override set sold.plan account={account} off"));
+        ask(fleet.node(node), &format!("check sold /plan account={account}"));
+        let totals = ["history", "totals", "sold", &format!("account={account}"), "--json"];
+        fleet.until("the gap", |fleet| {
+            let rows = fleet.admin_command(0, &totals).json();
+            Some(rows.first()?["direction"].as_str()?.to_owned())
+        })
+    };
+    assert_eq!(pass_while_off(&fleet, 2, "at_old"), "both");
+    assert_eq!(pass_while_off(&fleet, 1, "beside_old"), "both");
+    fleet.assert_tables_are_equal();
+
+    upgrade(&mut fleet, 2);
+    await_format(&fleet, 7);
+    assert_eq!(pass_while_off(&fleet, 2, "later"), "too_low");
+    restart_from_snapshots(&mut fleet);
+    assert_eq!(pass_while_off(&fleet, 2, "at_old"), "both");
+    assert_eq!(pass_while_off(&fleet, 2, "later"), "too_low");
+}
+
 fn serve(binary: &str, directory: &Directory) -> Daemon {
     let mut serve = command_of(binary, ["serve", "--listen", "127.0.0.1:0", "--data", "data"]);
     serve.args(["--policy", &directory.write("policy.toml", POLICY)]);

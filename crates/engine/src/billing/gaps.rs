@@ -104,9 +104,15 @@ impl Totals {
             || self.has_series_that_ended_since(span.from)
     }
 
+    /// The gap with a cause that all members know.
+    pub(crate) fn as_known(&self, gap: Gap) -> Gap {
+        if self.has_format_7() { gap } else { Gap { cause: gap.cause.in_format_6(), ..gap } }
+    }
+
     /// Whether one customer's total has this gap already.
     pub fn has_gap(&self, concerned: Concerned, gap: Gap) -> bool {
         let Some((key, window)) = concerned.total else { return false };
+        let gap = self.as_known(gap);
         let covers = |known: &Gap| known.cause == gap.cause && known.span.covers(gap.span);
         self.with_customer(key, |customer| customer.own_gaps(window).iter().any(covers))
             == Some(true)
@@ -115,6 +121,7 @@ impl Totals {
     /// Records a gap. A customer who has no total for it gets one without units.
     #[cold]
     pub fn note_gap(&self, concerned: Concerned, gap: Gap, now: Now, allowance: &Allowance) {
+        let gap = self.as_known(gap);
         let mut head = lock(&self.head);
         let kept = self.series_of(concerned.limit);
         let Some((key, window)) = concerned.total.filter(|_| !self.has_old_rules()) else {

@@ -53,7 +53,7 @@ impl Totals {
             } else {
                 &mut record.refused
             };
-            let cause = if self.has_format_7() { missed.cause } else { Cause::NoCapacity };
+            let cause = if self.has_format_7() { missed.cause } else { Cause::OldNoCapacity };
             refused.insert(Gap { cause, span: missed.span.moved_into(window) });
             return None;
         }

@@ -177,8 +177,7 @@ impl Ledger {
             if totals.has_old_rules() {
                 Note::Mark(concerned.limit, span).encode(notes);
             } else {
-                let cause = if totals.has_format_7() { cause } else { cause.in_format_6() };
-                Note::Gap(concerned, Gap { cause, span }).encode(notes);
+                Note::Gap(concerned, totals.as_known(Gap { cause, span })).encode(notes);
             }
         }
     }

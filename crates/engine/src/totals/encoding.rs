@@ -137,6 +137,14 @@ impl SavedTotals {
             || self.series.values().any(|series| series.record != SeriesRecord::default())
     }
 
+    /// Whether a series has a gap that data format 6 cannot store.
+    pub fn has_gap_of_format_7(&self) -> bool {
+        let records = self.series.values().map(|series| &series.record);
+        records
+            .flat_map(|record| [&record.gaps, &record.refused_strangers, &record.refused])
+            .any(Gaps::need_format_7)
+    }
+
     /// Appends the additions of the head.
     pub fn encode_additions(&self, out: &mut Vec<u8>) {
         out.push(self.is_restored.into());
@@ -293,7 +301,12 @@ impl Customer {
         self.generation > 0 || !self.remarks.is_empty()
     }
 
-    /// Whether the customer has anything that data format 6 cannot store.
+    /// Whether the customer has a gap that data format 6 cannot store.
+    pub fn has_gap_of_format_7(&self) -> bool {
+        self.remarks.iter().any(|remark| remark.gaps.need_format_7())
+    }
+
+    /// Whether the customer has origins, which data format 6 cannot store.
     pub fn has_origins(&self) -> bool {
         self.remarks.iter().any(|remark| remark.origins != Origins::default())
     }
@@ -399,7 +412,8 @@ fn take_span(bytes: &mut &[u8]) -> Option<Span> {
 fn take_gap(bytes: &mut &[u8]) -> Option<Gap> {
     let [number] = take(bytes)?;
     let &(cause, _) = Cause::ALL.get(usize::from(number))?;
-    Some(Gap { cause, span: take_span(bytes)? })
+    let span = take_span(bytes)?;
+    (cause != Cause::NoLongerKept).then_some(Gap { cause, span })
 }
 
 fn take_gaps<const MAX: usize>(bytes: &mut &[u8]) -> Option<Gaps<MAX>> {

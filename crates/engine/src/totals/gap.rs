@@ -58,22 +58,22 @@ impl Span {
 pub enum Cause {
     /// 0.3.0 has marked the window, and has recorded no cause.
     Unknown = 0,
-    /// There was no memory for a total or its counter.
-    NoCapacity = 1,
+    /// [`Cause::NoCapacity`] before data format 7. It may also stand for a missed refund.
+    OldNoCapacity = 1,
     /// A node that answered from memory was written off.
     WriteOff = 2,
     /// An earlier state was restored.
     Restore = 3,
     /// A single node has crashed.
     Crash = 4,
-    /// Requests passed while the limit was off.
-    Off = 5,
-    /// Requests passed that a limit in shadow mode would have denied.
-    Shadow = 6,
+    /// [`Cause::Off`] before data format 7. It may also stand for a missed refund.
+    OldOff = 5,
+    /// [`Cause::Shadow`] before data format 7. The link may have paid in place of earlier ones.
+    OldShadow = 6,
     /// The limit had no `keep`.
     NotKept = 7,
-    /// Requests passed that the log will never be charged for.
-    Uncounted = 8,
+    /// [`Cause::Uncounted`] before data format 7. The log may have charged a later window.
+    OldUncounted = 8,
     /// A node could not make the log agree with its answers.
     InDoubt = 9,
     /// A node ended while it owed the log, or was removed while it may have.
@@ -84,9 +84,17 @@ pub enum Cause {
     MaybeUncharged = 12,
     /// As [`Cause::InDoubt`], for a denied request that the log may have charged.
     MaybeUnrefunded = 13,
+    /// There was no memory for a total or its counter.
+    NoCapacity = 14,
+    /// Requests passed while the limit was off.
+    Off = 15,
+    /// Requests passed that a limit in shadow mode would have denied.
+    Shadow = 16,
+    /// Requests passed that the log will never be charged for.
+    Uncounted = 17,
     /// As [`Cause::NotKept`], in a window that had `keep` before. A refund of those earlier units may
     /// have gone elsewhere. It is derived from that cause, and never stored.
-    NoLongerKept = 14,
+    NoLongerKept = 18,
 }
 
 /// How a total may differ from what callers were told.
@@ -119,21 +127,25 @@ impl Direction {
 
 impl Cause {
     /// All causes with their words in exports, in the order of their numbers.
-    pub const ALL: [(Self, &'static str); 15] = [
+    pub const ALL: [(Self, &'static str); 19] = [
         (Self::Unknown, "unknown"),
-        (Self::NoCapacity, "no_room"),
+        (Self::OldNoCapacity, "no_room"),
         (Self::WriteOff, "write_off"),
         (Self::Restore, "restore"),
         (Self::Crash, "crash"),
-        (Self::Off, "off"),
-        (Self::Shadow, "shadow"),
+        (Self::OldOff, "off"),
+        (Self::OldShadow, "shadow"),
         (Self::NotKept, "not_kept"),
-        (Self::Uncounted, "uncounted"),
+        (Self::OldUncounted, "uncounted"),
         (Self::InDoubt, "in_doubt"),
         (Self::NodeLost, "node_lost"),
         (Self::OtherMeter, "other_meter"),
         (Self::MaybeUncharged, "in_doubt"),
         (Self::MaybeUnrefunded, "in_doubt"),
+        (Self::NoCapacity, "no_room"),
+        (Self::Off, "off"),
+        (Self::Shadow, "shadow"),
+        (Self::Uncounted, "uncounted"),
         (Self::NoLongerKept, "not_kept"),
     ];
 
@@ -154,6 +166,10 @@ impl Cause {
             | Self::InDoubt
             | Self::NodeLost
             | Self::NoLongerKept
+            | Self::OldNoCapacity
+            | Self::OldOff
+            | Self::OldShadow
+            | Self::OldUncounted
             | Self::OtherMeter => Direction::Both,
         }
     }
@@ -162,6 +178,10 @@ impl Cause {
     pub(crate) const fn in_format_6(self) -> Self {
         match self {
             Self::MaybeUncharged | Self::MaybeUnrefunded => Self::InDoubt,
+            Self::NoCapacity => Self::OldNoCapacity,
+            Self::Off => Self::OldOff,
+            Self::Shadow => Self::OldShadow,
+            Self::Uncounted => Self::OldUncounted,
             known => known,
         }
     }
@@ -189,7 +209,8 @@ impl Gap {
     }
 }
 
-/// At most `MAX` gaps, by cause and then by time. Those of one cause are apart from each other.
+/// At most `MAX` gaps, or else one of each cause. They are sorted by cause and then by time, and those
+/// of one cause are apart from each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Gaps<const MAX: usize>(Vec<Gap>);
 
@@ -199,6 +220,11 @@ impl<const MAX: usize> Gaps<MAX> {
         &self.0
     }
 
+    /// Whether one has a cause that data format 6 lacks.
+    pub(super) fn need_format_7(&self) -> bool {
+        self.0.iter().any(|gap| gap.cause != gap.cause.in_format_6())
+    }
+
     /// The parts of the gaps that lie in a window.
     pub fn within(&self, window: Window) -> impl Iterator<Item = Gap> {
         self.0.iter().filter_map(move |gap| gap.within(window))
@@ -206,10 +232,6 @@ impl<const MAX: usize> Gaps<MAX> {
 
     /// Adds a gap. If that makes more than `MAX`, the two nearest of one cause become one.
     pub fn insert(&mut self, Gap { cause, span }: Gap) {
-        // With `MAX` at least the number of causes, a list that is too long always has two gaps of
-        // one cause.
-        const { assert!(MAX >= Cause::ALL.len()) };
-
         // The new gap absorbs its neighbours of the same cause.
         let near_from = (cause, span.from.saturating_sub(NEIGHBOURS_WITHIN));
         let near_to = (cause, span.to.saturating_add(NEIGHBOURS_WITHIN));
@@ -222,7 +244,10 @@ impl<const MAX: usize> Gaps<MAX> {
         if self.0.len() > MAX {
             self.join_nearest();
         }
-        debug_assert!(self.0.len() <= MAX, "two gaps of one cause could be joined");
+        debug_assert!(
+            self.0.len() <= MAX.max(Cause::ALL.len()),
+            "two gaps of one cause could be joined"
+        );
     }
 
     fn join_nearest(&mut self) {

@@ -306,7 +306,8 @@ proptest! {
     ) {
         let gap = |&(cause, from, length): &(usize, u32, u32)| Gap { cause: Cause::ALL[cause].0, span: Span { from, to: from + length } };
         let gaps: Gaps<16> = noted.iter().map(gap).collect();
-        prop_assert!(gaps.all().len() <= 16);
+        let causes = std::collections::BTreeSet::from_iter(noted.iter().map(|(cause, ..)| cause));
+        prop_assert!(gaps.all().len() <= causes.len().max(16));
         for noted in noted.iter().map(gap) {
             prop_assert!(gaps.all().iter().any(|gap| gap.cause == noted.cause && gap.span.covers(noted.span)));
         }
