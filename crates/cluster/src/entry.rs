@@ -30,7 +30,7 @@ use tollkeeper_engine::session::{RequestId, TextId};
 use tollkeeper_engine::store::Call;
 use tollkeeper_engine::store::effects::Record;
 use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime, WindowTime};
-use tollkeeper_engine::totals::Note;
+use tollkeeper_engine::totals::{Note, seconds_of};
 use tollkeeper_engine::turn::MaxDelay;
 
 use super::versions::{RULES_MAX, mark_of, rules_of_mark};
@@ -704,14 +704,15 @@ pub(super) fn is_of_holder(group: &[u8]) -> bool {
     group.get(BODY_HEADER_BYTES + template_count(group) * TEMPLATE_BYTES) == Some(&OP_HOLDER)
 }
 
-/// Whether an encoded group has a calendar window that is not the one at `now`.
+/// Whether an encoded group has a calendar window that is not the one at `now`. A node's time may
+/// be ahead of the log's, and a window that opened early would renew the quota of the running one.
 pub(super) fn has_other_window(group: &Bytes, now: Now) -> bool {
     let count = template_count(group);
     let after_header = group.get(BODY_HEADER_BYTES..).unwrap_or_default();
     let mut templates = after_header.chunks_exact(TEMPLATE_BYTES).take(count);
     templates.any(|template| match decode_template(template) {
         Ok(Charge { quota: Quota::Calendar(calendar) | Quota::Prepaid(calendar), .. }) => {
-            !calendar.is_for(now)
+            !calendar.is_for(now) || calendar.boundaries().opens_at > seconds_of(now.calendar())
         }
         _ => false,
     })

@@ -333,8 +333,8 @@ impl LeaderState {
             let mut needs = Demand::default();
             if !is_of_holder(&group.body) && !matches!(group.policy, ANY_POLICY | TOO_NEW) {
                 if has_other_window(&group.body, now) {
-                    // The clock was set since. All nodes find the group stale, and it is resolved
-                    // again.
+                    // It was resolved by another time. All nodes find the group stale, and it is
+                    // resolved again.
                     group.policy = NO_POLICY;
                 }
                 needs = refuse_without_capacity(&table, &mut headroom, &mut group, count, now);

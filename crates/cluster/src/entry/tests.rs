@@ -312,3 +312,24 @@ proptest! {
         prop_assert_eq!(has_only_checks_of_others(&data.encode(), node), expected);
     }
 }
+
+/// Regression: a check from a node whose time was ahead opened tomorrow's counter before midnight.
+#[test]
+fn a_leader_takes_no_window_before_it_opens() {
+    const DAY: u32 = 86_400;
+    let at = Boundaries { opens_at: DAY, ends_at: 2 * DAY, next_ends_at: 3 * DAY };
+    let quota = Quota::calendar(5, Period::Day, at).unwrap();
+    let group = Group {
+        commands: vec![Command::Check { charges: 1, id: None }],
+        charges: vec![Charge::new(Key::from_words([1, 2]), quota, 1, LimitId(1))],
+        ..Group::default()
+    };
+    let mut body = BytesMut::new();
+    encode_group(&group, &mut body);
+
+    let is_stale = [DAY - 1, DAY, 3 * DAY - 1, 3 * DAY].map(|second| {
+        let now = Now::new(Timestamp::default(), tollkeeper_engine::totals::time_of(second));
+        has_other_window(&body.clone().freeze(), now)
+    });
+    assert_eq!(is_stale, [true, false, false, true]);
+}
