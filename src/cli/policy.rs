@@ -17,8 +17,8 @@ use crate::frontends::http::api::header_of;
 use crate::node;
 use crate::policy::{
     self, AnswerFrom, AttributeSlot, ChangeSort, CounterEffect, Handle, Limit, LoadError,
-    LoadErrors, Need, NoShare, Policy, SlotUse, Source, TestFailure, TestOutcome, TestReport,
-    printable, printable_lines, printable_toml, version_text,
+    LoadErrors, Need, NoShare, Origin, Policy, SlotUse, Source, TestFailure, TestOutcome,
+    TestReport, printable, printable_lines, printable_toml, version_text,
 };
 
 use super::http::{AdminClient, Answer};
@@ -343,7 +343,10 @@ fn attributes_of(api: &Handle) -> impl Iterator<Item = &AttributeSlot> {
 /// The header from which forward-auth takes an attribute.
 fn header_for(api: &Handle, slot: &AttributeSlot) -> String {
     let origin = api.slot(&slot.name).and_then(|index| api.origin(index));
-    header_of(origin.map_or(&slot.name, |origin| origin.carrier()))
+    match origin {
+        Some(Origin::Header(name)) => name.to_string(),
+        _ => header_of(origin.and_then(Origin::carrier).unwrap_or(&slot.name)),
+    }
 }
 
 /// The lines below the summary of an API.

@@ -101,6 +101,7 @@ pub use principals::{
 pub use proxies::{HopSyntax, ProxyNetwork, ProxyNetworkError, TrustedProxies};
 pub use runtime::address::{UNKNOWN_ADDRESS, parse_address};
 pub use runtime::answer::NoShare;
+pub use runtime::carried::AMBIGUOUS_VALUE;
 #[cfg(any(test, fuzzing))]
 pub use runtime::carried::fuzz::carried as fuzz_carried;
 pub use runtime::charge::Context;

@@ -135,7 +135,7 @@ pub(super) fn fields_for(run: &Run<'_>, gaps: &[Gap]) -> Vec<String> {
     let handle = run.handle;
     let field = |gap: &Gap| match handle.slot(&gap.lacks).and_then(|slot| handle.origin(slot)) {
         Some(Origin::Query(_)) => None,
-        Some(origin) => Some(origin.carrier().to_owned()),
+        Some(origin) => Some(origin.carrier().unwrap_or(&gap.lacks).to_owned()),
         None if is_recorded(handle, &gap.lacks) => None,
         None => Some(gap.lacks.clone()),
     };

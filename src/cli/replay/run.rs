@@ -68,7 +68,7 @@ impl<'p> Run<'p> {
         let is_in_log = |name: &str| {
             let origin = handle.slot(name).and_then(|slot| handle.origin(slot));
             log.has(name, false)
-                || origin.is_some_and(|origin| log.has(origin.carrier(), false))
+                || origin.and_then(Origin::carrier).is_some_and(|carrier| log.has(carrier, false))
                 || matches!(origin, Some(Origin::Query(_))) && log.survey.has_queries
         };
         let has_identity_index =

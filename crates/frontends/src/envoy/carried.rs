@@ -27,7 +27,7 @@ pub(super) fn values<'a>(
     let has_query = matches!(values.get(1), Some(Some(path)) if path.contains(&b'?'));
     for (slot, value) in values.iter_mut().enumerate() {
         let Some(origin) = handle.origin(slot) else { continue };
-        let is_sent = entries.iter().any(|(key, _)| key == origin.carrier());
+        let is_sent = entries.iter().any(|(key, _)| origin.carrier() == Some(&**key));
         if is_sent || (has_query && matches!(origin, Origin::Query(_))) {
             *value = None;
         }

@@ -123,9 +123,10 @@ impl<'a> Compiler<'a> {
     pub(super) fn declare(&self, slots: &mut Vec<AttributeSlot>) -> Box<[Option<AttributeText>]> {
         let declared = slots.iter().map(|slot| self.declared(&slot.name).cloned());
         let declared: Box<[_]> = declared.collect();
-        for origin in declared.iter().flatten().filter_map(|attribute| attribute.origin.as_ref()) {
-            if slots.iter().all(|slot| *slot.name != *origin.carrier()) {
-                let name = origin.carrier().into();
+        let origins = declared.iter().flatten().filter_map(|attribute| attribute.origin.as_ref());
+        for carrier in origins.filter_map(Origin::carrier) {
+            if slots.iter().all(|slot| *slot.name != *carrier) {
+                let name = carrier.into();
                 let slot_use = SlotUse::Select;
                 slots.push(AttributeSlot { name, slot_use, need: Need::Optional, number: 0 });
             }

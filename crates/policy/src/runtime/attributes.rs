@@ -62,7 +62,7 @@ impl Handle {
             out.extend_from_slice(value.unwrap_or_default());
             return value.is_some();
         };
-        let carrier = attribute.origin.as_ref().and_then(|origin| self.slot(origin.carrier()));
+        let carrier = attribute.origin.as_ref().and_then(|origin| self.slot(origin.carrier()?));
         let carrier = carrier.and_then(|slot| request.value(slot as u16));
         let target = self.router.as_ref().and_then(|_| request.value(1));
         attribute.write(Given { value, carrier, target }, buffer, out)

@@ -80,7 +80,7 @@ impl AttributeText {
         // A gateway sends a marker for what is too long for its protocol.
         Unclear::of_marker(carrier).map_or(Ok(()), Err)?;
         match &self.origin {
-            None => Ok(()),
+            None | Some(Origin::Header(_)) => Ok(()),
             Some(Origin::Query(name)) => {
                 pairs::in_target(given.target.unwrap_or_default(), name.as_bytes(), buffer, found)?;
                 pairs::in_query(carrier, name.as_bytes(), buffer, found)

@@ -9,7 +9,7 @@ use super::error::Errors;
 use super::keys::{Hints, Keys, check_name, entries_or, expected, table_or, text, too_many};
 use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
 
-/// The longest name of a parameter, a cookie or a claim.
+/// The longest name of a parameter, a cookie, a header or a claim.
 const SOURCE_NAME_BYTES_MAX: usize = 256;
 
 /// Names whose values the language defines.
@@ -22,7 +22,11 @@ pub const CARRIERS: [&str; 4] = ["@query", "@cookie", "@host", "@authorization"]
 const RECORD_FIELDS: [&str; 7] =
     ["account", "tier", "api", "attribute", "value", "hash", "key_tier"];
 
-const VERIFIED: &str = "verified_by_gateway";
+/// The key by which a policy confirms that customers cannot choose an attribute's value.
+pub(crate) const VERIFIED: &str = "verified_by_gateway";
+
+/// The visible characters that no name of a header has, and the `*` that looks like a pattern.
+const NOT_IN_HEADERS: &str = " \"(),/:;<=>?@[\\]{}*";
 
 const HINTS: Hints = Hints {
     words: &[
@@ -31,7 +35,7 @@ const HINTS: Hints = Hints {
         ("authorization auth scheme", "write `bearer = true`"),
         ("verified", "write `verified_by_gateway = true`"),
         ("lowercase lower trim fold case normalize", "write `ignore_case = true`"),
-        ("header", "the server names headers: `--http-headers team=X-Team`"),
+        ("headers http_header", "write `header = \"X-Team\"`"),
     ],
     others: None,
 };
@@ -42,6 +46,8 @@ pub(crate) struct AttributeText {
     pub(crate) name: Text,
     /// `None` if only callers name its value.
     pub(crate) origin: Option<Origin>,
+    /// Whether the gateway sets or checks its value.
+    pub(crate) is_verified: bool,
     /// Whether case and outer spaces make no difference.
     pub(crate) ignores_case: bool,
     /// Whether operators record it for each account.
@@ -65,17 +71,21 @@ pub enum Origin {
     Claim(Box<str>),
     /// It is the bearer token, such as an API key.
     Bearer,
+    /// In the header with this name, in lower case.
+    Header(Box<str>),
 }
 
 impl Origin {
-    /// The name under which callers send the part of the request that has the attribute.
-    pub fn carrier(&self) -> &'static str {
+    /// The name under which callers send the part of the request that has the attribute. A header
+    /// has none: callers send its value under the attribute's own name.
+    pub fn carrier(&self) -> Option<&'static str> {
         let [query, cookie, host, authorization] = CARRIERS;
         match self {
-            Self::Query(_) => query,
-            Self::Cookie(_) => cookie,
-            Self::Host => host,
-            Self::Claim(_) | Self::Bearer => authorization,
+            Self::Query(_) => Some(query),
+            Self::Cookie(_) => Some(cookie),
+            Self::Host => Some(host),
+            Self::Claim(_) | Self::Bearer => Some(authorization),
+            Self::Header(_) => None,
         }
     }
 }
@@ -88,6 +98,7 @@ impl fmt::Display for Origin {
             Self::Host => f.write_str("the host"),
             Self::Claim(name) => write!(f, "the claim `{name}` of the bearer token"),
             Self::Bearer => f.write_str("the bearer token"),
+            Self::Header(name) => write!(f, "the header `{name}`"),
         }
     }
 }
@@ -126,15 +137,16 @@ fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
         let message = format!("`{}` has a meaning of its own", name.value);
         errors.push_with_help(ErrorCode::ReservedName, name.span, message, "choose another name");
     }
-    let help = "write `{ query = \"api_key\" }`, `{ cookie = \"sid\" }`, `{ host = true }`, \
-                `{ bearer = true }`, `{ claim = \"sub\" }`, `{ account = true }` or \
-                `{ ignore_case = true }`";
+    let help = "write `{ header = \"X-Team\" }`, `{ query = \"api_key\" }`, `{ cookie = \"sid\" }`, \
+                `{ host = true }`, `{ bearer = true }`, `{ claim = \"sub\" }`, \
+                `{ account = true }` or `{ ignore_case = true }`";
     let table = table_or(&entry.node, help, errors)?;
     let mut keys = Keys::with_hints(table, HINTS);
     let mut origins = Vec::new();
     origins.extend(source_name(&mut keys, "query", "&=#;", errors).map(Origin::Query));
     origins.extend(source_name(&mut keys, "cookie", "=;,\" \t", errors).map(Origin::Cookie));
     origins.extend(source_name(&mut keys, "claim", "", errors).map(Origin::Claim));
+    origins.extend(header(&mut keys, name, errors));
     origins.extend(is_set(&mut keys, "host", errors).then_some(Origin::Host));
     origins.extend(is_set(&mut keys, "bearer", errors).then_some(Origin::Bearer));
     let is_verified = is_set(&mut keys, VERIFIED, errors);
@@ -152,7 +164,7 @@ fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
             let help = "give each of them an attribute of its own";
             errors.push_with_help(ErrorCode::Misplaced, name.span, message, help);
         }
-        ([Origin::Claim(_)], true) => {}
+        ([Origin::Claim(_) | Origin::Header(_)], true) => {}
         ([Origin::Claim(claim)], false) => {
             let message = format!(
                 "Tollkeeper does not verify tokens, so callers could forge the claim `{claim}` and \
@@ -166,11 +178,8 @@ fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
             errors.push_with_help(ErrorCode::Missing, name.span, message, help);
         }
         (_, true) => {
-            errors.push(
-                ErrorCode::Misplaced,
-                name.span,
-                format!("`{VERIFIED}` is only for `claim`"),
-            );
+            let message = format!("`{VERIFIED}` is only for `claim` and `header`");
+            errors.push(ErrorCode::Misplaced, name.span, message);
         }
         ([], false) if table.entries.is_empty() => {
             let message = format!("attribute `{}` is empty", name.value);
@@ -182,11 +191,41 @@ fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
     Some(AttributeText {
         name: name.clone(),
         origin: origins.pop(),
+        is_verified,
         ignores_case,
         is_of_account,
         default,
         needs_language_6: table.entries.iter().any(is_newer),
     })
+}
+
+/// Reads `header`. Some headers have a source of their own, which reads them as servers do.
+fn header(keys: &mut Keys<'_>, attribute: &Text, errors: &mut Errors) -> Option<Origin> {
+    let name = source_name(keys, "header", NOT_IN_HEADERS, errors)?.to_ascii_lowercase();
+    let span = attribute.span;
+    match &*name {
+        _ if !name.is_ascii() => {
+            errors.push(ErrorCode::Name, span, format!("`{name}` is not a valid name in `header`"));
+        }
+        "host" => {
+            let message = "with forward-auth, the header `Host` may name this server";
+            errors.push_with_help(ErrorCode::Misplaced, span, message, "write `host = true`");
+        }
+        "tollkeeper-token" => {
+            errors.push(ErrorCode::Misplaced, span, "this header has the gateway's own secret");
+        }
+        "x-forwarded-for" | "forwarded" => {
+            let message = format!("customers can write any address into `{name}`");
+            let help = "use the attribute `ip`, which believes only trusted proxies";
+            errors.warn(ErrorCode::Misplaced, span, message, help);
+        }
+        "cookie" => {
+            let message = "the value changes with each of the customer's cookies";
+            errors.warn(ErrorCode::Misplaced, span, message, "name one: `cookie = \"sid\"`");
+        }
+        _ => {}
+    }
+    Some(Origin::Header(name.into()))
 }
 
 fn default(entry: &TomlEntry, is_of_account: bool, errors: &mut Errors) -> Option<Text> {
@@ -214,7 +253,7 @@ fn check_of_account(name: &Text, origin: Option<&Origin>, errors: &mut Errors) {
     }
 }
 
-/// Reads the name of a parameter, a cookie or a claim. It must have none of `separators`.
+/// Reads the name of a parameter, a cookie, a header or a claim. It must have none of `separators`.
 fn source_name(
     keys: &mut Keys<'_>,
     key: &'static str,

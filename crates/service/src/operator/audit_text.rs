@@ -157,8 +157,10 @@ fn whom(policy: &Policy, api: &str, key: Option<&[(String, String)]>) -> String 
 fn is_secret(policy: &Policy, api: &str, attribute: &str) -> bool {
     let Some(handle) = policy.handle_of(api, None) else { return false };
     let origin = handle.slot(attribute).and_then(|slot| handle.origin(slot));
-    matches!(origin, Some(Origin::Cookie(_) | Origin::Query(_) | Origin::Bearer))
-        || handle.identities().any(|known| known == attribute)
+    matches!(
+        origin,
+        Some(Origin::Cookie(_) | Origin::Query(_) | Origin::Bearer | Origin::Header(_))
+    ) || handle.identities().any(|known| known == attribute)
 }
 
 fn override_text(record: &OverrideRecord) -> String {

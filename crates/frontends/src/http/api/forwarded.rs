@@ -3,7 +3,7 @@
 //!
 //! Anybody can send such headers, so they count only from peers that the operator trusts. But a
 //! proxy also passes on what its own client has sent. So attributes come only from headers that the
-//! settings name, and no attribute's header ever replaces the client's address.
+//! settings or the policy name, and no attribute's header ever replaces the client's address.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -11,8 +11,8 @@ use std::net::IpAddr;
 use hyper::header::HeaderName;
 use tollkeeper_engine::quota::UNITS_MAX;
 use tollkeeper_policy::{
-    CARRIERS, Handle, HopSyntax, ProxyNetworkError, REQUESTS, SlotUse, TrustedProxies,
-    UNKNOWN_ADDRESS, is_same_path,
+    AMBIGUOUS_VALUE, CARRIERS, Handle, HopSyntax, Origin, ProxyNetworkError, REQUESTS, SlotUse,
+    TrustedProxies, UNKNOWN_ADDRESS, is_same_path,
 };
 use tollkeeper_service::AdviceTopic;
 
@@ -137,6 +137,9 @@ impl Forwarded {
                     Some(self.needed("uri", headers, &self.uri, &URI, same)?.into())
                 }
                 (_, "ip") => Some(self.address(headers, peer, advise).into()),
+                _ if let Some(Origin::Header(name)) = handle.origin(index) => {
+                    declared_header(name, headers).map(Cow::Borrowed)
+                }
                 // A client could send such a header, and choose another value than it carries.
                 _ if handle.origin(index).is_some() => None,
                 (_, name) if slot.is_carrier() => self.carrier(name, headers),
@@ -307,6 +310,18 @@ impl Forwarded {
 fn is_same_target(handle: &Handle, a: &[u8], b: &[u8]) -> bool {
     let [query_a, query_b] = [a, b].map(|uri| uri.iter().skip_while(|byte| !b"?#".contains(byte)));
     is_same_path(a, b) && (handle.slot("@query").is_none() || query_a.eq(query_b))
+}
+
+/// The value of a header that the policy names. Many servers take `_` in a name for `-`, so the lines
+/// of all such spellings must agree.
+fn declared_header<'h>(name: &str, headers: &'h Headers) -> Option<&'h [u8]> {
+    let unified = |byte: u8| if byte == b'_' { b'-' } else { byte.to_ascii_lowercase() };
+    let is_spelling =
+        |other: &[u8]| other.iter().copied().map(unified).eq(name.bytes().map(unified));
+
+    let exact = headers.get(name);
+    let is_clear = headers.all_where(name.len(), is_spelling).all(|value| Some(value) == exact);
+    if is_clear { exact } else { Some(AMBIGUOUS_VALUE) }
 }
 
 /// The usual header with a part of the request, and what joins its lines. The query is in the URI.

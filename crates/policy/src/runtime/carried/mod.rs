@@ -24,6 +24,9 @@ pub(crate) enum Unclear {
     Listed,
 }
 
+/// What a frontend sends for a declared attribute that has several values.
+pub const AMBIGUOUS_VALUE: &[u8] = b"(ambiguous value)";
+
 /// Stands before each value of a list, after [`Unclear::marker`].
 pub(crate) const LIST_SEPARATOR: u8 = b'\t';
 
@@ -31,7 +34,7 @@ impl Unclear {
     /// What stands in a request in place of the value. A client that sends this text is refused.
     pub(crate) fn marker(self) -> &'static [u8] {
         match self {
-            Self::Ambiguous => b"(ambiguous value)",
+            Self::Ambiguous => AMBIGUOUS_VALUE,
             Self::Unreadable => b"(unreadable value)",
             Self::Listed => b"(several values)",
         }
