@@ -79,6 +79,8 @@ const CRATES: &[(&str, &str)] = &[
         "arc_swap",
         "crates/service/src/lib.rs crates/engine/src/sync.rs crates/cluster/src/holder.rs",
     ),
+    ("regex_automata", "crates/policy/src/runtime/regex.rs"),
+    ("regex_syntax", "crates/policy/src/runtime/regex.rs"),
     ("axum", "protocol/src/client/tower/request.rs"),
     ("base64", "crates/node/src/webhook.rs crates/policy/src/runtime/carried"),
     // It is unmaintained. To replace it, only one file must change.

@@ -66,3 +66,45 @@ fn frontends_and_commands_agree_on_the_key() {
     assert_eq!(authorize("/site", "x-site: a.example.").status, 429);
     assert_eq!(authorize("/site", "x-site: b.example, a.example").status, 400);
 }
+
+#[test]
+fn a_header_of_a_new_policy_gives_the_quota_unless_a_record_or_an_override_does() {
+    const SEATS: &str = r#"schema = 1
+[api.shop]
+subject.account = ["key"]
+attribute.key = { header = "X-Api-Key" }
+attribute.seats = { header = "X-Seats", verified_by_gateway = true, account = true }
+headers.preset = "x-ratelimit"
+limit.plan = { per = ["account"], sliding = "100/day", scale = { by = "seats", default = 2, max = 50 } }
+"#;
+    let directory = Directory::new("attributes-headers");
+    let first = directory.write("first.toml", POLICY);
+    let flags = ["--policy", &first, "--http=127.0.0.1:0", "--http-trusted=127.0.0.1"];
+    let daemon = Daemon::start_with(&flags);
+    let admin = |line: &str| daemon.admin_command(&Vec::from_iter(line.split(' ')));
+    let quota = |more: &[&str]| {
+        let headers = [&["x-forwarded-method: GET", "x-forwarded-uri: /", "x-api-key: k"], more];
+        let port = daemon.serves("http");
+        let answer = http::ask(port, "GET", "/v1/authorize", &headers.concat(), "").unwrap();
+        match answer.status {
+            200 => Ok(answer.header("x-ratelimit-limit").unwrap().parse::<u64>().unwrap()),
+            status => Err(status),
+        }
+    };
+    daemon.admin_command(&["policy", "apply", &directory.write("seats.toml", SEATS)]).ok();
+    admin("identity put key=k account=acme").ok();
+
+    assert_eq!(quota(&[]), Ok(200));
+    assert_eq!(quota(&["X-SEATS: 7", "x-seats: 7"]), Ok(700));
+    assert_eq!(quota(&["x-seats: 51"]), Ok(5000));
+    assert_eq!(quota(&["x-seats: 0"]), Err(429));
+    for unclear in [&["x-seats: 7", "x-seats: 8"][..], &["x_seats: 7"], &["x-seats: many"]] {
+        assert_eq!(quota(unclear), Err(400), "{unclear:?}");
+    }
+
+    assert!(admin("identity put account=acme seats=many").stderr.contains("a whole number"));
+    admin("identity put account=acme seats=3").ok();
+    assert_eq!(quota(&["x-seats: 7"]), Ok(300));
+    admin("override set shop.plan account=acme 42/day").ok();
+    assert_eq!(quota(&["x-seats: 7"]), Ok(42));
+}

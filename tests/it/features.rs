@@ -115,6 +115,30 @@ const OF_FORMAT_7: &[Use] = &[
          limit.more = { calendar = '9/day', split = true, otherwise = 'rest', charge.status = '2*' }\n\
          limit.rest = { calendar = '9/day' }",
     ),
+    Policy(
+        "limit.credits = { per = ['account'], prepaid = true }\n\
+         attribute.client = { header = 'X-Client' }",
+    ),
+    Policy(
+        "limit.credits = { per = ['account'], prepaid = true }\n\
+         attribute.endpoint.ignore_case = true",
+    ),
+    Policy(
+        "limit.credits = { per = ['account'], prepaid = true }\n\
+         limit.more = { fixed = '9/day', on = '/users/{id}.json' }",
+    ),
+    Policy(
+        "limit.credits = { per = ['account'], prepaid = true }\n\
+         limit.more = { fixed = '9/day', on = { page.min = 501, client.regex = 'a|b' } }",
+    ),
+    Policy(
+        "limit.credits = { per = ['account'], prepaid = true }\n\
+         limit.more = { fixed = '9/day', cost.range.size = { '5..' = 2, '*' = 1 } }",
+    ),
+    Policy(
+        "limit.credits = { per = ['account'], prepaid = true }\n\
+         limit.more = { fixed = '9/day', scale = { by = 'seats', default = 1, max = 9 } }",
+    ),
 ];
 
 /// The features by the data format of the release that has brought them.

@@ -168,9 +168,9 @@ const PROMISES: [Promise; 59] = [
     ),
     promise(
         "every endpoint has this limit, by itself",
-        "[api.a.limit]\nl = { {0}, fixed = '2/min' }",
+        "[api.a]\n{1}\n[api.a.limit]\nl = { {0}, fixed = '2/min' }",
         "{ send = 'GET /orders/7 user=u', expect = 'allow' },
-         { send = 'HEAD /orders/81/ user=u', expect = 'allow' },
+         { send = 'HEAD /Orders/81/ user=u', expect = 'allow' },
          { send = 'GET /orders/9 user=u', expect = 'deny l' },
          { send = 'GET /orders user=u', expect = 'allow' },
          { send = 'DELETE /orders/7 user=u', expect = 'allow' },

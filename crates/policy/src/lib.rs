@@ -60,6 +60,8 @@ mod fingerprint;
 pub mod maxima;
 mod path;
 mod proxies;
+mod range;
+mod segment;
 
 #[cfg(test)]
 mod cookbook;
@@ -69,6 +71,8 @@ mod examples;
 pub mod fuzz;
 #[cfg(test)]
 mod mistakes;
+#[cfg(test)]
+mod patterns;
 #[cfg(test)]
 mod plans;
 #[cfg(test)]

@@ -8,6 +8,12 @@ pub const POLICY_BYTES_MAX: usize = 1 << 20;
 /// The newest [language](crate::Policy::language) that this program knows.
 pub const LANGUAGE_MAX: u8 = 8;
 
+/// Bytes of a regular expression.
+pub const REGEX_BYTES_MAX: usize = 1024;
+
+/// Bytes of the automaton of a regular expression, and of each stage on the way to it.
+pub const REGEX_AUTOMATON_BYTES_MAX: usize = 1 << 20;
+
 /// Steps that compiling a policy may take. `compile/budget.rs` counts them.
 pub const STEPS_MAX: u64 = 10_000_000;
 

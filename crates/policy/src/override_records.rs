@@ -103,7 +103,7 @@ impl OverrideRecord {
             let (_, next) = api.fallback_of(limit).next()?;
             api.limits().iter().find(|later| later.is_billed() && api.reaches(&[index], later))?;
 
-            let of_policy = limit.quotas.all().iter().flatten().map(|quota| quota.limit());
+            let of_policy = limit.largest_quota().into_iter().map(|quota| quota.limit());
             let of_overrides = earlier.iter().filter_map(|stored| stored.record.units_of(limit.id, policy));
             let may_be_lower = self.units_of(limit.id, policy)? < of_policy.chain(of_overrides).max()?;
             may_be_lower.then(|| {

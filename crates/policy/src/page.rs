@@ -17,6 +17,7 @@ use super::runtime::limit::Limit;
 use super::runtime::reply::ReplyHeader;
 use super::runtime::template::{Placeholder, Quantity, ShownLimit, Template, TemplatePart};
 use super::text::amount::{Measure, format_duration};
+use super::text::comparison::Comparison;
 use super::text::document::{
     ApiText, ClassText, EnvoyText, LimitText, MatchText, PartText, REQUESTS, RuleText,
     TextsByDenial, TierText,
@@ -301,6 +302,7 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
         answer,
         otherwise,
         payment,
+        scale,
     } = text;
     let QuotaContext { kind: _, measure, align, lease, block } = quota_context;
 
@@ -328,6 +330,11 @@ pub(super) fn limit<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEntry<'a
 
     let settings = vec![
         quotas,
+        PageSetting::new(
+            "scale",
+            scale.as_ref().map_or(NONE.to_owned(), ToString::to_string),
+            NONE,
+        ),
         PageSetting::new("meter", meter.as_ref().map_or(REQUESTS, |meter| &meter.value), REQUESTS),
         weights(parts),
         match per.as_slice() {
@@ -450,8 +457,9 @@ fn by_window(
 /// What each entry of `on`, `except`, `when` or `unless` matches: a route, a class, or a condition
 /// such as `auth=api_key and tier=free|pro`.
 fn matches(entries: &[MatchText]) -> Vec<String> {
-    let clause = |(key, alternatives): &(Text, Vec<Text>)| {
-        let mut alternatives = values(alternatives);
+    let clause = |(key, alternatives): &(Text, Vec<Comparison>)| {
+        let mut alternatives: Vec<_> =
+            alternatives.iter().map(|one| one.text.value.clone()).collect();
         alternatives.cold_sort();
         match key.value.as_str() {
             name if alternatives.is_empty() => format!("no {name}"),
@@ -501,10 +509,11 @@ fn rows<T>(tree: &ValueTree<T>, write: &impl Fn(&T) -> String) -> Vec<Row> {
         let name: String = key.value.chars().take(VALUE_BYTES_MAX).collect();
         let case = match (table.by, name.as_str()) {
             (Selector::Tier, OTHERS) => "other tiers".to_owned(),
-            (Selector::Attribute, OTHERS) => format!("other {}", table.at.value),
+            (Selector::Attribute | Selector::Range, OTHERS) => format!("other {}", table.at.value),
             (Selector::Class | Selector::Route, OTHERS) => "other requests".to_owned(),
             (Selector::Tier | Selector::Route, _) => name,
             (Selector::Class, _) => class_named(&name),
+            (Selector::Range, _) => format!("{} in {name}", table.at.value),
             (Selector::Attribute, _) => format!("{}={name}", table.at.value),
         };
         all.extend(rows(tree, write).into_iter().map(|row| match &*row.case {

@@ -4,7 +4,8 @@ use crate::runtime::address::IpNetwork;
 use crate::runtime::bytes::lossy_text;
 use crate::runtime::handle::{AttributeSlot, Need, SlotUse};
 use crate::runtime::identities::{ACCOUNT, AccountAttribute, IdentityHasher, of_account};
-use crate::text::attribute::{AttributeText, Origin};
+use crate::runtime::regex::Case;
+use crate::text::attribute::{AttributeText, ENDPOINT, Origin};
 use crate::text::code::ErrorCode;
 use crate::text::error::did_you_mean;
 use crate::text::tree::Text;
@@ -12,8 +13,24 @@ use crate::text::tree::Text;
 use super::{Compiler, TIER};
 
 impl<'a> Compiler<'a> {
-    fn declared(&self, name: &str) -> Option<&'a AttributeText> {
+    pub(super) fn declared(&self, name: &str) -> Option<&'a AttributeText> {
         self.text.attributes.iter().find(|known| known.name.value == name)
+    }
+
+    /// Whether the normal form of an attribute's values has lost their case.
+    pub(super) fn case_of(&self, name: &str) -> Case {
+        match self.declared(name) {
+            Some(known) if known.ignores_case || known.origin == Some(Origin::Host) => {
+                Case::Ignored
+            }
+            _ => Case::Kept,
+        }
+    }
+
+    /// The slots of a handle whose attributes are compared with ranges.
+    pub(super) fn ranged_slots(&self, slots: &[AttributeSlot]) -> Box<[u16]> {
+        let ranged = (0..).zip(slots).filter(|(_, slot)| self.ranged.contains(&*slot.name));
+        ranged.map(|(index, _)| index).collect()
     }
 
     pub(super) fn is_claim(&self, name: &str) -> bool {
@@ -45,6 +62,9 @@ impl<'a> Compiler<'a> {
                 continue;
             }
             let mut parts = text.limits.iter().flat_map(|limit| &limit.per);
+            if name.value == ENDPOINT && parts.clone().any(|part| part.value == ENDPOINT) {
+                continue;
+            }
             if parts.any(|part| part.value.strip_prefix(':') == Some(&name.value)) {
                 let message = format!(
                     "`:{}` in `per` is a segment of the path, not this attribute, and keeps its case",
@@ -96,6 +116,17 @@ impl<'a> Compiler<'a> {
             {
                 self.errors.push(ErrorCode::Anchor, default.span, error.to_string());
             }
+            if let Some(default) = default
+                && let Some(limit) = text.limits.iter().find(|limit| {
+                    limit.scale.as_ref().is_some_and(|scale| {
+                        scale.by.value == name.value && scale.default.to_string() != default.value
+                    })
+                })
+            {
+                let message =
+                    format!("`scale` of limit `{}` has another default", limit.name.value);
+                self.errors.push(ErrorCode::Duplicate, default.span, message);
+            }
             self.attribute(ACCOUNT);
         }
     }
@@ -119,7 +150,7 @@ impl<'a> Compiler<'a> {
     }
 
     /// Adds the slots for the parts of a request that have the attributes in `slots`. Returns the
-    /// declaration for each slot, or nothing if no slot has one.
+    /// declaration for each slot, or nothing if no value can be unclear.
     pub(super) fn declare(&self, slots: &mut Vec<AttributeSlot>) -> Box<[Option<AttributeText>]> {
         let declared = slots.iter().map(|slot| self.declared(&slot.name).cloned());
         let declared: Box<[_]> = declared.collect();
@@ -131,6 +162,8 @@ impl<'a> Compiler<'a> {
                 slots.push(AttributeSlot { name, slot_use, need: Need::Optional, number: 0 });
             }
         }
-        if declared.iter().any(Option::is_some) { declared } else { Box::default() }
+
+        let has_ranges = !self.ranged_slots(slots).is_empty();
+        if has_ranges || declared.iter().any(Option::is_some) { declared } else { Box::default() }
     }
 }

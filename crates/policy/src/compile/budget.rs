@@ -25,6 +25,9 @@ pub(super) const LIMIT_STEPS: usize = 100;
 /// Steps for one prepared charge of a handle.
 pub(super) const CHARGE_STEPS: usize = 15;
 
+/// Steps for one regular expression, beside one for each byte of its automaton.
+pub(super) const REGEX_STEPS: usize = 5000;
+
 /// The memory that a step takes at most, with what the allocator needs besides.
 const STEP_BYTES: u64 = 12;
 

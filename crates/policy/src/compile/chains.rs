@@ -173,8 +173,7 @@ impl Compiler<'_> {
     /// Whether no request meets both clauses.
     fn contradict(&mut self, one: &Clause, other: &Clause) -> bool {
         let differ = |ones: &[Pattern], others: &[Pattern]| {
-            ones.iter().chain(others).all(|pattern| matches!(pattern, Pattern::Equal(_)))
-                && ones.iter().all(|pattern| !others.contains(pattern))
+            ones.iter().all(|one| others.iter().all(|other| one.excludes(other)))
         };
         match (one, other) {
             (Clause::Routes(ones), Clause::Routes(others)) => ones.ids().all(|set| {

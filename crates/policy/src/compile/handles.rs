@@ -23,6 +23,7 @@ use crate::runtime::reply::{ReplyHeader, ReplyTemplates};
 use crate::runtime::route_index::RouteIndex;
 use crate::runtime::router::{BitSet, RouteSetId, Router};
 use crate::runtime::single_limit::SingleLimit;
+use crate::text::attribute::ENDPOINT;
 use crate::text::document::REQUESTS;
 use crate::text::keys::too_many;
 use crate::text::words::WhenUnavailable;
@@ -184,6 +185,7 @@ impl Compiler<'_> {
         let needs_router = !known.is_complete;
         let (mut slots, attribute_slots) = self.slots(needs_router, limits, shared);
         let declared = self.declare(&mut slots);
+        let ranged_slots = self.ranged_slots(&slots);
         let meters = meters(limits);
         self.check_maxima(limits, &known, &slots, &meters);
 
@@ -203,6 +205,8 @@ impl Compiler<'_> {
             class: class.map(|class| self.classes[usize::from(class.set)].into()),
             slots: slots.into(),
             declared,
+            ranged_slots,
+            endpoint_case: self.case_of(ENDPOINT),
             meters: meters.into(),
             route_index: RouteIndex::new(&flat, known.sets.bits()),
             prepared: PreparedCharges::new(&flat, self.tiers.len()),
@@ -553,6 +557,9 @@ fn with_slots(limit: &Limit, slot_of: impl Fn(u16) -> Option<u16> + Copy) -> Lim
         part.move_slot(slot_of);
     }
     moved.quotas.move_slots(slot_of);
+    if let Some(scale) = &mut moved.scale {
+        scale.slot = slot_of(scale.slot).unwrap_or(u16::MAX);
+    }
     moved.costs.move_slots(slot_of);
     for part in &mut moved.parts {
         part.weights.move_slots(slot_of);

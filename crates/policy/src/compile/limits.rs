@@ -26,9 +26,12 @@ use crate::runtime::limit::Limit;
 use crate::runtime::matcher::{Condition, Matcher};
 use crate::runtime::name::shown_parts;
 use crate::runtime::router::{BitSet, RouteSetId};
+use crate::runtime::scale::{Scale, multiplied};
 use crate::runtime::sum::SumPart;
 use crate::runtime::values::Values;
+use crate::text::attribute::ENDPOINT;
 use crate::text::code::ErrorCode;
+use crate::text::comparison::Comparison;
 use crate::text::document::{LimitText, MatchText, REQUESTS};
 use crate::text::error::{Span, TextProblem, did_you_mean};
 use crate::text::keys::is_name;
@@ -49,7 +52,7 @@ use super::{ApiLimit, Compiler, TIER};
 const ZONE_DEFAULT: &str = "UTC";
 
 /// Begins a setting that the request brings: `attr.NAME`.
-const OF_ATTRIBUTE: &str = "attr.";
+pub(super) const OF_ATTRIBUTE: &str = "attr.";
 
 /// One window of a limit, with its quota for each request.
 struct LimitWindow {
@@ -72,6 +75,7 @@ struct CommonToWindows<'a> {
     role: Role,
     blocks: Option<Values<bool>>,
     costs: Values<u64>,
+    scale: Option<Scale>,
     tier_slot: u16,
     answer: AnswerFrom,
     /// The periods of its calendar windows.
@@ -86,6 +90,7 @@ impl CommonToWindows<'_> {
             && self.text.charge == ChargeOn::Allow
             && self.text.delay.is_none()
             && self.clears.is_none()
+            && self.scale.is_none()
             && !self.text.is_payment()
             && !self.role.is_link();
         if may_share { Share::of(id, window.quotas.all().iter().flatten()) } else { None }
@@ -128,6 +133,8 @@ impl<'a> Compiler<'a> {
         let role = self.roles[number];
         self.check_units(text, role, &quotas, &costs);
         let tier_slot = self.tier_slot(text);
+        let scale = self.read_scale(text);
+        let quotas = quotas.depending_on(scale);
 
         let Some(windows) = self.windows(text, &quotas) else { return };
         let periods: Vec<Period> =
@@ -146,6 +153,7 @@ impl<'a> Compiler<'a> {
             role,
             blocks: role.otherwise.map(|_| quotas.values(&mut |leaf| *leaf == QuotaText::Blocked)),
             costs: costs.values(&mut |cost| *cost),
+            scale,
             tier_slot,
             answer: text.answer.map(|(answer, _)| answer).or(self.text.answer).unwrap_or_default(),
             periods,
@@ -233,6 +241,7 @@ impl<'a> Compiler<'a> {
         let text = common.text;
         let calendar = self.calendar(text, window.kind, common.anchor.as_deref());
         let quota = window.quotas.all().iter().flatten().next().copied();
+        let quota = common.scale.map_or(quota, |scale| multiplied(quota?, scale.default.max(1)));
         let identity = match text.kind {
             Kind::Prepaid => self.balance_identity(text),
             _ => window_identity(text, window.kind, &common.periods),
@@ -264,6 +273,7 @@ impl<'a> Compiler<'a> {
             counts_requests: text.meter.as_ref().is_none_or(|meter| meter.value == REQUESTS),
             costs: common.costs.clone(),
             quotas: window.quotas,
+            scale: common.scale,
             tier_slot: common.tier_slot,
             calendar,
             charge_on: text.charge,
@@ -364,6 +374,7 @@ impl<'a> Compiler<'a> {
             QuotaText::Windows(windows) => windows,
         });
         let held = windows.map(|window| window.quota.limit()).min().unwrap_or(UNLIMITED);
+        let held = held.saturating_mul(text.scale.as_ref().map_or(1, |scale| scale.max));
         if largest > held {
             let name = &text.name.value;
             let message =
@@ -392,7 +403,16 @@ impl<'a> Compiler<'a> {
         Some(match name {
             "method" => KeyPart::Method,
             "path" => KeyPart::Path,
-            "endpoint" => KeyPart::Endpoint,
+            ENDPOINT => {
+                if self.declared(ENDPOINT).is_none() {
+                    let message = "`/search` and `/Search` get a counter each, though many servers \
+                                   take them for one route";
+                    let help = "add `attribute.endpoint.ignore_case = true` to the API, or `false` \
+                                if your server tells them apart";
+                    self.errors.warn(ErrorCode::Key, part.span, message, help);
+                }
+                KeyPart::Endpoint
+            }
             TIER => {
                 if self.tiers.is_empty() {
                     let help = "name them: `tiers = [\"free\", …]`";
@@ -494,8 +514,8 @@ impl<'a> Compiler<'a> {
         let mut segments = Vec::new();
         for (set, name) in &sets {
             let route = self.routes.routes_of(*set).first();
-            match route.and_then(|route| route.position_of(segment)) {
-                Some(position) => segments.push((*set, part.span, name.clone(), position as u16)),
+            match route.and_then(|route| route.parameter(segment)) {
+                Some(parameter) => segments.push((*set, part.span, name.clone(), parameter)),
                 None => {
                     let message = format!("route `{name}` has no segment `:{segment}`");
                     let help = "every route of the limit must have the segment";
@@ -513,7 +533,7 @@ impl<'a> Compiler<'a> {
         let with_spans: Vec<_> =
             segments.iter().map(|(set, span, name, _)| (*set, *span, name.clone())).collect();
         let order = self.narrowest_first(&with_spans, text)?;
-        let sets = order.into_iter().map(|index| (segments[index].0, segments[index].3));
+        let sets = order.into_iter().map(|index| (segments[index].0, segments[index].3.clone()));
         Some(KeyPart::Segment(sets.collect()))
     }
 
@@ -706,15 +726,15 @@ fn key_bits(name: &str, text: &str) -> Result<KeyBits, TextProblem> {
     }
 }
 
-fn has_table_by<T>(tree: &ValueTree<T>, attribute: &str) -> bool {
-    tree.branches()
-        .iter()
-        .any(|table| table.by == Selector::Attribute && table.at.value == attribute)
+pub(super) fn has_table_by<T>(tree: &ValueTree<T>, attribute: &str) -> bool {
+    tree.branches().iter().any(|table| {
+        matches!(table.by, Selector::Attribute | Selector::Range) && table.at.value == attribute
+    })
 }
 
-fn values_of<'t>(all: &'t [(Text, Vec<Text>)], key: &str) -> impl Iterator<Item = &'t str> {
+fn values_of<'t>(all: &'t [(Text, Vec<Comparison>)], key: &str) -> impl Iterator<Item = &'t str> {
     let of_key = all.iter().filter(move |(known, _)| known.value == key).collect::<Vec<_>>();
-    of_key.into_iter().flat_map(|(_, values)| values.iter().map(|value| value.value.as_str()))
+    of_key.into_iter().flat_map(|(_, values)| values.iter().map(|value| value.text.value.as_str()))
 }
 
 fn period_of(kind: WindowKind) -> Option<Period> {

@@ -2,17 +2,22 @@
 
 use std::sync::Arc;
 
+use crate::maxima::REGEX_AUTOMATON_BYTES_MAX;
 use crate::runtime::address::IP;
 use crate::runtime::matcher::{Clause, Condition, Matcher, Pattern};
+use crate::runtime::regex::{Regex, RegexError};
 use crate::runtime::router::{BitSet, RouteSetId};
 use crate::text::code::ErrorCode;
+use crate::text::comparison::{Comparison, ComparisonForm};
 use crate::text::document::MatchText;
 use crate::text::error::{did_you_mean, similar_or_all};
 use crate::text::keys;
+use crate::text::lookalikes;
 use crate::text::route::Route;
 use crate::text::tree::Text;
 use crate::text::words::DescriptorKeys;
 
+use super::budget::REGEX_STEPS;
 use super::{Compiler, TIER};
 
 impl<'a> Compiler<'a> {
@@ -44,16 +49,12 @@ impl<'a> Compiler<'a> {
         Matcher { sets: BitSet::new(sets), conditions: conditions.into() }
     }
 
-    fn read_condition(&mut self, all: &[(Text, Vec<Text>)]) -> Condition {
+    fn read_condition(&mut self, all: &[(Text, Vec<Comparison>)]) -> Condition {
         let mut tests = Vec::new();
-        let pattern = match self.text.envoy.keys {
-            DescriptorKeys::Special => Pattern::parse,
-            DescriptorKeys::Plain => Pattern::plain,
-        };
-        for (key, values) in all {
-            let normal: Vec<_> =
-                values.iter().map(|value| self.normal_text(&key.value, value)).collect();
-            let patterns = || normal.iter().map(|value| pattern(value)).collect::<Arc<[_]>>();
+        for (key, comparisons) in all {
+            let patterns: Arc<[Pattern]> =
+                comparisons.iter().filter_map(|one| self.read_pattern(&key.value, one)).collect();
+            let values: Vec<&Text> = comparisons.iter().map(|one| &one.text).collect();
             self.tests_absence |= values.is_empty();
             tests.push(match key.value.as_str() {
                 TIER if values.is_empty() => {
@@ -80,28 +81,87 @@ impl<'a> Compiler<'a> {
                     Clause::Tier(BitSet::new(tiers))
                 }
                 "method" => {
-                    if values.iter().any(|value| value.value == "HEAD") {
+                    if values.iter().any(|value| value.value == "HEAD")
+                        || patterns.iter().any(Pattern::is_regex_for_head)
+                    {
                         self.routes.name_head();
                     }
                     // What fits `GET` fits `HEAD`, too.
-                    let mut methods = patterns().to_vec();
+                    let mut methods = patterns.to_vec();
                     if methods.iter().any(|method| method.holds(b"GET")) {
                         methods.push(Pattern::plain("HEAD"));
                     }
                     Clause::Method(methods.into())
                 }
-                "path" => Clause::Path(patterns()),
+                "path" => Clause::Path(patterns),
                 "limit" => {
                     let limits: Vec<u16> =
                         values.iter().filter_map(|name| self.limit_named(name)).collect();
                     Clause::Limits(BitSet::new(limits))
                 }
-                name if self.is_address(name) => Clause::Address(self.attribute(name), patterns()),
-                name if self.is_claim(name) => Clause::Claim(self.attribute(name), patterns()),
-                name => Clause::Attribute(self.attribute(name), patterns()),
+                name if self.is_address(name) => Clause::Address(self.attribute(name), patterns),
+                name if self.is_claim(name) => Clause::Claim(self.attribute(name), patterns),
+                name => Clause::Attribute(self.attribute(name), patterns),
             });
         }
         Condition { tests: tests.into() }
+    }
+
+    fn read_pattern(&mut self, key: &str, comparison: &Comparison) -> Option<Pattern> {
+        Some(match &comparison.form {
+            ComparisonForm::Text => {
+                let normal = self.normal_text(key, &comparison.text);
+                match self.text.envoy.keys {
+                    DescriptorKeys::Special => Pattern::parse(&normal),
+                    DescriptorKeys::Plain => Pattern::plain(&normal),
+                }
+            }
+            ComparisonForm::Range(range) => {
+                self.ranged.insert(key.to_owned());
+                Pattern::Range(*range)
+            }
+            ComparisonForm::Regex(source) => {
+                Pattern::Regex(Arc::new(self.read_regex(key, source)?))
+            }
+        })
+    }
+
+    fn read_regex(&mut self, key: &str, source: &Text) -> Option<Regex> {
+        if self.budget.is_spent() {
+            return None;
+        }
+        lookalikes::check_regex(key, source, self.errors);
+
+        let compiled = Regex::new(&source.value, self.case_of(key));
+        let bytes = match &compiled {
+            Ok(regex) => regex.bytes(),
+            Err(RegexError::Syntax(_)) => 0,
+            Err(RegexError::TooLarge) => REGEX_AUTOMATON_BYTES_MAX,
+        };
+        let help = || "use fewer or simpler regular expressions".to_owned();
+        self.budget.take(REGEX_STEPS + bytes, source.span, help);
+
+        match &compiled {
+            Ok(regex) if regex.matches_all() => {
+                let help = "an expression may match any part of a value, unless it has `^` and `$`";
+                self.errors.warn(ErrorCode::NoMatch, source.span, "this matches every value", help);
+            }
+            Ok(_) => {}
+            Err(error @ RegexError::Syntax(_)) => {
+                self.errors.push(ErrorCode::NoMatch, source.span, error.to_string());
+            }
+            Err(error @ RegexError::TooLarge) => {
+                let help =
+                    "begin it with `^`, write `+` for long repetitions, or split it into a list";
+                self.errors.push_with_help(
+                    ErrorCode::Maximum,
+                    source.span,
+                    error.to_string(),
+                    help,
+                );
+            }
+        }
+        compiled.ok()
     }
 
     /// Whether the values of an attribute are addresses, so that their spelling does not count.

@@ -15,10 +15,13 @@ mod matching;
 pub(crate) mod overrides;
 mod reply;
 mod routes;
+mod scale;
 mod sum;
 mod template;
+mod trust;
 mod values;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tollkeeper_engine::charge::ChargeOn;
@@ -97,7 +100,8 @@ impl Policy {
                     break;
                 }
             }
-            if errors.has_tolerated || apis.iter().any(needs_language_4) {
+            policy.language = policy.language.max(errors.language_min);
+            if apis.iter().any(needs_language_4) {
                 policy.language = policy.language.max(4);
             }
             if apis.iter().any(ApiText::names_answer) {
@@ -220,6 +224,8 @@ struct Compiler<'a> {
     attributes: Vec<String>,
     /// Whether a condition asks that an attribute is absent.
     tests_absence: bool,
+    /// The names of the attributes that are compared with ranges.
+    ranged: BTreeSet<String>,
 }
 
 /// A limit of the API, with attributes by their index in [`Compiler::attributes`]. Each handle gets
@@ -271,6 +277,7 @@ impl<'a> Compiler<'a> {
             limits: Vec::new(),
             attributes: Vec::new(),
             tests_absence: false,
+            ranged: BTreeSet::new(),
         }
     }
 
@@ -294,6 +301,7 @@ impl<'a> Compiler<'a> {
         let reply = self.read_reply();
         self.check_attributes();
         self.check_account_attributes();
+        self.check_trust();
         let notifies = self.text.limits.iter().any(|limit| !limit.notify.is_empty());
         if self.routes.are_ordered_by_path || notifies || reply.are_newer() {
             policy.language = policy.language.max(2);
@@ -401,7 +409,7 @@ impl<'a> Compiler<'a> {
                 continue;
             }
             for tier in tiers {
-                let index = self.tiers.iter().position(|known| *known.name == *tier.value);
+                let index = self.tiers.iter().position(|known| *known.name == *tier.text.value);
                 if let Some(denied) = index.and_then(|index| self.tiers_denied.get_mut(index)) {
                     *denied = true;
                 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tollkeeper_engine::cold_sort::ColdSort;
 
 use crate::maxima::VALUES_MAX;
+use crate::range::{NumberRange, whole_number};
 use crate::runtime::address::IpNetwork;
 use crate::runtime::router::RouteSetId;
 use crate::runtime::values::{Choice, Next, Values};
@@ -14,8 +15,10 @@ use crate::text::attribute_value;
 use crate::text::code::ErrorCode;
 use crate::text::error::{Span, TextProblem};
 use crate::text::keys;
+use crate::text::lookalikes;
 use crate::text::tree::Text;
 use crate::text::value_tree::{OTHERS, Selector, ValueTable, ValueTree};
+use crate::text::words::DescriptorKeys;
 
 use super::{Compiler, TIER};
 
@@ -32,10 +35,19 @@ pub(super) enum ResolvedTree<T> {
     },
     Attribute {
         attribute: u16,
-        is_address: bool,
+        keys: KeyForm,
         entries: Vec<(Vec<u8>, ResolvedTree<T>)>,
         other: Option<Box<ResolvedTree<T>>>,
     },
+}
+
+/// What the keys of a table by an attribute are.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyForm {
+    Text,
+    Address,
+    /// Ranges of numbers, and words such as `all`.
+    Range,
 }
 
 /// What the tables around a table choose by.
@@ -76,7 +88,7 @@ impl<'a> Compiler<'a> {
         match branch.by {
             Selector::Tier => self.read_by_tier(branch, what, outer),
             Selector::Class | Selector::Route => self.read_by_route(branch, what, outer),
-            Selector::Attribute => self.read_by_attribute(branch, what, outer),
+            Selector::Attribute | Selector::Range => self.read_by_attribute(branch, what, outer),
         }
     }
 
@@ -202,7 +214,9 @@ impl<'a> Compiler<'a> {
         let mut entries = Vec::new();
         let mut keys = BTreeSet::new();
         for (key, tree) in branch.entries.iter().filter(|(key, _)| key.value != OTHERS) {
-            self.check_attribute_key(&branch.at.value, key);
+            if branch.by == Selector::Attribute {
+                self.check_attribute_key(&branch.at.value, key);
+            }
             let value = self.read_level(tree, what, &outer);
             let normal = self.normal_text(&branch.at.value, key);
             if !keys.insert(normal.clone()) {
@@ -212,8 +226,55 @@ impl<'a> Compiler<'a> {
             entries.extend(value.map(|value| (normal.into_bytes(), value)));
         }
         entries.cold_sort_by(|(a, _), (b, _)| a.cmp(b));
-        let is_address = self.is_address(&branch.at.value);
-        Some(ResolvedTree::Attribute { attribute, is_address, entries, other })
+        let keys = if branch.by == Selector::Range {
+            self.read_ranges(branch);
+            KeyForm::Range
+        } else if self.is_address(&branch.at.value) {
+            KeyForm::Address
+        } else {
+            KeyForm::Text
+        };
+        Some(ResolvedTree::Attribute { attribute, keys, entries, other })
+    }
+
+    /// Notes a table by ranges. Reports keys that are neither a range nor a word, and overlaps.
+    fn read_ranges<T>(&mut self, table: &ValueTable<T>) {
+        const HELP: &str =
+            "write `\"1..100\"`, `\"101..\"` or `\"7\"`; both ends belong to a range";
+        self.ranged.insert(table.at.value.clone());
+
+        let before = self.errors.len();
+        let mut ranges = Vec::new();
+        for (key, _) in table.entries.iter().filter(|(key, _)| key.value != OTHERS) {
+            let text = key.value.as_str();
+            let is_negative = text.as_bytes().strip_prefix(b"-").and_then(whole_number).is_some();
+            if let Some(range) = NumberRange::parse(text) {
+                ranges.push((range, key));
+            } else if !is_negative && !keys::is_name(text) {
+                let meant = lookalikes::meant_range(text);
+                let help = meant
+                    .map_or(HELP.to_owned(), |range| format!("write `\"{}\"`", range.as_key()));
+                let message = format!("`{text}` is not a range");
+                self.errors.push_with_help(ErrorCode::NoMatch, key.span, message, help);
+            }
+        }
+        if ranges.is_empty() && self.errors.len() == before {
+            self.errors.push_with_help(
+                ErrorCode::Missing,
+                table.at.span,
+                "the table has no range",
+                HELP,
+            );
+        }
+
+        ranges.cold_sort_by_key(|(range, _)| *range);
+        for [(lower, first), (upper, second)] in ranges.array_windows() {
+            if upper.min <= lower.max {
+                let message =
+                    format!("`{}` and `{}` both have {}", first.value, second.value, upper.min);
+                self.errors.push_with_help(ErrorCode::Overlap, second.span, message, HELP);
+            }
+        }
     }
 
     /// Reports a key that fits no value of the attribute.
@@ -233,6 +294,9 @@ impl<'a> Compiler<'a> {
             ))
             .with_help(help)
         } else {
+            if self.text.envoy.keys == DescriptorKeys::Special {
+                lookalikes::check_key(attribute, key, self.errors);
+            }
             return;
         };
         self.errors.push_problem(ErrorCode::NoMatch, key.span, problem);
@@ -280,14 +344,14 @@ impl<T> ResolvedTree<T> {
             Self::Routes { entries, other } => {
                 ResolvedTree::Routes { entries: each(entries), other: rest(other) }
             }
-            &Self::Attribute { attribute, is_address, ref entries, ref other } => {
+            &Self::Attribute { attribute, keys, ref entries, ref other } => {
                 let entries = entries.iter().map(|(key, tree)| match attribute == by {
                     true => (key.clone(), tree.entry_names(by, &key.as_slice().into())),
                     false => (key.clone(), below(tree)),
                 });
                 ResolvedTree::Attribute {
                     attribute,
-                    is_address,
+                    keys,
                     entries: entries.collect(),
                     other: rest(other),
                 }
@@ -344,24 +408,32 @@ impl<U> Flat<U> {
                 let sets = list.iter().map(|(set, tree)| (*set, self.add(tree, convert))).collect();
                 Choice::Routes { entries: sets, other: rest.unwrap_or(Next::Nothing) }
             }
-            ResolvedTree::Attribute { attribute, is_address, entries: list, other: rest } => {
+            ResolvedTree::Attribute { attribute, keys, entries: list, other: rest } => {
                 let rest = other(self, rest, convert);
                 let mut exact = Vec::new();
                 let mut begins = Vec::new();
+                let mut ranges = Vec::new();
                 for (value, tree) in list {
                     let next = self.add(tree, convert);
+                    if *keys == KeyForm::Range
+                        && let Some(range) = str::from_utf8(value).ok().and_then(NumberRange::parse)
+                    {
+                        ranges.push((range, exact.len()));
+                    }
                     match value.strip_suffix(b"*") {
                         Some(begin) => begins.push((begin.into(), next)),
                         None => exact.push((value.as_slice().into(), next)),
                     }
                 }
                 begins.cold_sort_by_key(|(begin, _): &(Box<[u8]>, Next)| Reverse(begin.len()));
+                ranges.cold_sort();
                 let other = rest.unwrap_or(Next::Nothing);
                 let entries = exact.into();
                 let begins = begins.into();
                 Choice::Attribute {
                     slot: *attribute,
-                    is_address: *is_address,
+                    is_address: *keys == KeyForm::Address,
+                    ranges: ranges.into(),
                     entries,
                     begins,
                     other,

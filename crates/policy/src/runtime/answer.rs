@@ -88,6 +88,7 @@ impl Limit {
             _ if self.is_link() => {
                 ("it is part of a chain", "units that a crash writes off must not become overage")
             }
+            _ if self.scale.is_some() => ("it has `scale`", "a share needs a quota that is known"),
             _ if self.clears.is_some() => ("it has `clear`", "only the log can empty a counter"),
             _ if self.delay.is_some() => {
                 ("it has `delay`", "only the log can give requests their turns in order")

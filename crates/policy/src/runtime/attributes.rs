@@ -5,6 +5,7 @@
 
 use alloc::borrow::Cow;
 
+use crate::range::is_malformed_number;
 use crate::text::attribute::{AttributeText, Origin};
 use crate::text::words::Mode;
 
@@ -96,6 +97,17 @@ impl Handle {
         facts: &Facts<'_>,
         context: &Context<'_>,
     ) -> Result<(), ResolveError> {
+        if let Some(slot) = self.malformed_number(facts) {
+            let request = PartlyKnown { handle: self, facts, unknown: Unknown::Values(0) };
+            if let Some(limit) = request.matters_to(named, context) {
+                return Err(ResolveError::BadAttribute {
+                    limit,
+                    slot,
+                    found: ValueProblem::Invalid,
+                });
+            }
+        }
+
         // They are unknown together, or the marker of one would settle a condition on both.
         let mut slots = 0;
         for (slot, found) in self.unclear_slots(facts) {
@@ -106,6 +118,22 @@ impl Handle {
             }
         }
         Ok(())
+    }
+
+    /// Whether the policy reads the attribute in a slot as a number.
+    pub(super) fn is_number(&self, slot: u16) -> bool {
+        self.ranged_slots.contains(&slot)
+            || self.limits.iter().any(|limit| limit.is_scaled_by(slot))
+    }
+
+    /// The first slot whose value is clear, but cannot be compared with its ranges.
+    fn malformed_number(&self, facts: &Facts<'_>) -> Option<u16> {
+        self.ranged_slots.iter().copied().find(|slot| {
+            let value = facts.value(*slot).unwrap_or_default();
+            let is_marked =
+                self.declared_in((*slot).into()).is_some() && Unclear::of_marker(value).is_some();
+            is_malformed_number(value) && !is_marked
+        })
     }
 
     /// The first unclear value that a limit reads, in its key, its tables or its conditions.
@@ -145,8 +173,9 @@ impl PartlyKnown<'_> {
                 Some(named) => Some(named.contains(index)),
                 None => self.applies(limit),
             };
-            applies.is_none_or(|applies| applies && self.is_read_by(limit))
-                && !self.is_surely_free(limit)
+            applies.is_none_or(|applies| {
+                applies && (self.is_read_by(limit) || self.lacks_number(limit))
+            }) && !self.is_surely_free(limit)
                 && limit.mode_for(self.facts, context) == Mode::Enforce
         });
         found.map(|(index, _)| Some(index))
@@ -156,10 +185,21 @@ impl PartlyKnown<'_> {
     fn is_surely_free(&self, limit: &Limit) -> bool {
         let is_sure = |choice: &Choice| match choice {
             Choice::Tier { .. } => !self.is_tier_unclear(),
-            Choice::Attribute { slot, .. } => !self.is_unclear(*slot),
+            Choice::Attribute { slot, .. } => {
+                !self.is_unclear(*slot) && !choice.lacks_number(self.facts)
+            }
             Choice::Routes { .. } => true,
         };
         limit.is_free_for(self.facts) && limit.costs.choices_for(self.facts).all(is_sure)
+    }
+
+    /// Whether a malformed number would choose the limit's quota or cost, or say if a report counts.
+    fn lacks_number(&self, limit: &Limit) -> bool {
+        let facts = self.facts;
+        let weights = limit.parts.iter().flat_map(|part| part.weights.choices_for(facts));
+        let tables = limit.quotas.choices_for(facts).chain(limit.costs.choices_for(facts));
+        tables.chain(weights).any(|table| table.lacks_number(facts))
+            || limit.reports.iter().any(|reports| self.holds(reports).is_none())
     }
 
     fn is_read_by(&self, limit: &Limit) -> bool {

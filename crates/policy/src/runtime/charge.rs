@@ -187,16 +187,21 @@ impl Limit {
             },
         };
         let mut effect = self.effect();
+        let mut scale = self.scale.as_ref();
         if let Some(overrides) = overrides
             && let Some(found) = self.find_override(overrides, key, facts, context.now)
         {
             quota = found.quota.unwrap_or(quota);
+            scale = scale.filter(|_| found.quota.is_none());
             match found.mode {
                 Some(Mode::Off) => return Ok(None),
                 Some(Mode::Shadow) => effect = Effect::Shadow,
                 Some(Mode::Enforce) => effect = Effect::Enforce,
                 None => {}
             }
+        }
+        if let Some(scale) = scale {
+            quota = scale.apply(quota, facts).map_err(ChargeError::Value)?;
         }
         if let Quota::Calendar(quota) | Quota::Prepaid(quota) = &mut quota
             && let Some(calendar) = &self.calendar

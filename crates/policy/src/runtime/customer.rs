@@ -84,7 +84,12 @@ impl Handle {
     /// The method and the path in normal form, with `:id` for each segment that looks like an id.
     pub fn endpoint(&self, method: &[u8], path: &[u8]) -> Vec<u8> {
         let mut endpoint = Vec::new();
-        write_endpoint(self.normal_method(method), normalize(path, &mut Vec::new()), &mut endpoint);
+        write_endpoint(
+            self.normal_method(method),
+            normalize(path, &mut Vec::new()),
+            self.endpoint_case,
+            &mut endpoint,
+        );
         endpoint
     }
 }

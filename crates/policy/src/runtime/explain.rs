@@ -271,6 +271,9 @@ impl Handle {
                     "attribute `{name}`{origin} has several values, or can be read in several ways"
                 )
             }
+            ValueProblem::Invalid if self.is_number(slot) => {
+                format!("attribute `{name}`{origin} must be a whole number")
+            }
             ValueProblem::Invalid => {
                 format!("attribute `{name}`{origin} has a value that is not allowed")
             }

@@ -47,7 +47,7 @@ impl Handle {
         router.matches(facts.method, facts.path, matched);
         facts.matched = matched;
         if self.has_endpoint_keys {
-            write_endpoint(facts.method, facts.path, endpoint);
+            write_endpoint(facts.method, facts.path, self.endpoint_case, endpoint);
             facts.endpoint = endpoint;
         }
         Ok(())

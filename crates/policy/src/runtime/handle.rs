@@ -16,6 +16,7 @@ use super::identities::{AccountAttribute, IdentityHasher};
 use super::limit::{Limit, UnfitValue};
 use super::matcher::Matcher;
 use super::prepared::PreparedCharges;
+use super::regex::Case;
 use super::reply::ReplyTemplates;
 use super::route_index::RouteIndex;
 use super::router::{BitSet, Router};
@@ -31,8 +32,10 @@ pub struct Handle {
     pub(crate) api: Box<str>,
     pub(crate) class: Option<Box<str>>,
     pub(crate) slots: Box<[AttributeSlot]>,
-    /// For each slot what `attribute` says about it. Empty if it says nothing about any.
+    /// For each slot what `attribute` says about it. Empty if no value can be unclear.
     pub(crate) declared: Box<[Option<AttributeText>]>,
+    /// Slots of the attributes that are compared with ranges.
+    pub(crate) ranged_slots: Box<[u16]>,
     pub(crate) meters: Box<[Box<str>]>,
     pub(crate) limits: Box<[Limit]>,
     /// Finds the limits that are for a request by its route sets.
@@ -68,6 +71,7 @@ pub struct Handle {
     pub(crate) has_payments: bool,
     /// Whether some key has an endpoint in it.
     pub(crate) has_endpoint_keys: bool,
+    pub(crate) endpoint_case: Case,
     /// Slots of the attributes that may be logged when a request is denied.
     pub(crate) logged: Box<[u16]>,
     pub(crate) reply: Arc<ReplyTemplates>,

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use tollkeeper_engine::key::{LimitSpace, ValuesHash};
 
 use crate::maxima::{KEY_ATTRIBUTES_MAX, KEY_VALUE_BYTES_MAX};
+use crate::segment::Parameter;
 
 use super::address::{self, KEY_BYTES, KeyBits, TEXT_BYTES, UNKNOWN_ADDRESS};
 use super::entries::Entries;
+use super::regex::Case;
 use super::request::{Facts, ValueProblem};
 use super::router::{RouteSetId, Router};
 
@@ -36,8 +38,8 @@ pub(crate) enum KeyPart {
     Endpoint,
     /// The name of the first of these route sets that the request is in: a class, or a route.
     Set(NamedSets),
-    /// One segment of the path. The first of these routes that the request matches says which.
-    Segment(Arc<[(RouteSetId, u16)]>),
+    /// One parameter of the path. The first of these routes that the request matches says which.
+    Segment(Arc<[(RouteSetId, Parameter)]>),
 }
 
 /// A part of a key that stands for all addresses of a network.
@@ -111,9 +113,7 @@ impl KeyPart {
             }
             Self::Segment(sets) => {
                 let first = sets.iter().find(|(set, _)| is_in(*set));
-                let segment = first.and_then(|(_, position)| {
-                    facts.path.split(|byte| *byte == b'/').nth(usize::from(*position) + 1)
-                });
+                let segment = first.and_then(|(_, parameter)| parameter.value(facts.path));
                 match segment {
                     None => Ok(NO_ROUTE),
                     Some(segment) if segment.len() > KEY_VALUE_BYTES_MAX => {
@@ -198,13 +198,21 @@ impl KeyPart {
 
 /// Writes method and path as [`KeyPart::Endpoint`] has them: `GET /users/:id/posts`. The path must
 /// be in normal form.
-pub(crate) fn write_endpoint(method: &[u8], path: &[u8], out: &mut Vec<u8>) {
+pub(crate) fn write_endpoint(method: &[u8], path: &[u8], case: Case, out: &mut Vec<u8>) {
     out.clear();
     out.extend_from_slice(method);
     out.push(b' ');
     for segment in path.strip_prefix(b"/").unwrap_or(path).split(|byte| *byte == b'/') {
         out.push(b'/');
         out.extend_from_slice(if looks_like_id(segment) { b":id" } else { segment });
+    }
+
+    if case == Case::Ignored {
+        // Escapes stay in upper case, so a path in lower case has the same key in both ways.
+        for (index, part) in out[method.len()..].split_mut(|byte| *byte == b'%').enumerate() {
+            let escaped = if index == 0 { 0 } else { part.len().min(2) };
+            part[escaped..].make_ascii_lowercase();
+        }
     }
 }
 

@@ -12,6 +12,7 @@ use tollkeeper_engine::time::Nanos;
 
 use crate::datetime::{Anchor, Zone};
 use crate::maxima::OVERRIDE_COUNTERS_MAX;
+use crate::range::is_malformed_number;
 use crate::text::quota::{QuotaContext, WindowKind, format_quota};
 use crate::text::words::{AnswerFrom, Mode, WhenUnavailable};
 
@@ -21,6 +22,7 @@ use super::key::{self, KeyPart};
 use super::matcher::Matcher;
 use super::request::{Facts, Limits};
 use super::router::BitSet;
+use super::scale::{Scale, multiplied};
 use super::sum::SumPart;
 use super::values::Values;
 
@@ -72,6 +74,8 @@ pub struct Limit {
     pub(crate) costs: Values<u64>,
     /// The quota for each request. `None` where the tables leave this window out.
     pub(crate) quotas: Values<Option<Quota>>,
+    /// What multiplies that quota.
+    pub(crate) scale: Option<Scale>,
     /// Slot of the attribute `tier`, if values depend on it.
     pub(crate) tier_slot: u16,
     /// For calendar limits, how the windows lie.
@@ -193,6 +197,11 @@ impl Limit {
 
     /// Checks a value that operators give to the attribute in a slot.
     pub(crate) fn check_value(&self, slot: u16, value: &str) -> Result<(), UnfitValue> {
+        if self.is_scaled_by(slot) && is_malformed_number(value.as_bytes()) {
+            let needed = "a whole number";
+            return Err(UnfitValue { value: value.to_owned(), limit: self.name.clone(), needed });
+        }
+
         let Some(CalendarWindow { zone, anchor, period, .. }) = &self.calendar else {
             return Ok(());
         };
@@ -206,6 +215,17 @@ impl Limit {
             () => return Ok(()),
         };
         Err(UnfitValue { value: value.to_owned(), limit: self.name.clone(), needed })
+    }
+
+    /// Whether the attribute in a slot multiplies its quota.
+    pub(super) fn is_scaled_by(&self, slot: u16) -> bool {
+        self.scale.is_some_and(|scale| scale.slot == slot)
+    }
+
+    /// The largest quota that the policy gives a request.
+    pub(crate) fn largest_quota(&self) -> Option<Quota> {
+        let largest = *self.quotas.all().iter().flatten().max_by_key(|quota| quota.limit())?;
+        self.scale.map_or(Some(largest), |scale| multiplied(largest, scale.max))
     }
 
     /// Whether only reports charge it.
@@ -242,13 +262,10 @@ impl Limit {
 
     /// Its quota for people. If it has several, the smallest and the largest: `5/min to 90/min`.
     pub fn quota_range(&self) -> String {
-        let quotas = || self.quotas.all().iter().flatten();
-        let ends = [
-            quotas().min_by_key(|quota| quota.limit()),
-            quotas().max_by_key(|quota| quota.limit()),
-        ];
+        let smallest = self.quotas.all().iter().flatten().min_by_key(|quota| quota.limit());
+        let ends = [smallest.copied(), self.largest_quota()];
         let mut ends: Vec<_> =
-            ends.into_iter().flatten().map(|quota| self.format_quota(quota)).collect();
+            ends.iter().flatten().map(|quota| self.format_quota(quota)).collect();
         ends.dedup();
         ends.join(" to ")
     }

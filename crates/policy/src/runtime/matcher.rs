@@ -5,9 +5,12 @@
 use core::net::IpAddr;
 use std::sync::Arc;
 
+use crate::range::{NumberRange, is_malformed_number};
+
 use super::address::{self, IpNetwork, TEXT_BYTES};
 use super::bytes::bytes_equal;
 use super::carried::each_value;
+use super::regex::Regex;
 use super::request::Facts;
 use super::router::{BitSet, RouteSetId};
 
@@ -59,6 +62,8 @@ pub(crate) enum Pattern {
     Glob(Box<[Box<[u8]>]>),
     /// An IP address in this network.
     Net(IpNetwork),
+    Range(NumberRange),
+    Regex(Arc<Regex>),
 }
 
 impl Pattern {
@@ -84,11 +89,27 @@ impl Pattern {
         if text.contains('*') { Self::parse(text) } else { Self::Equal(text.as_bytes().into()) }
     }
 
+    /// Whether it is plain to see that no value fits both.
+    pub(crate) fn excludes(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Equal(one), Self::Equal(other)) => one != other,
+            (Self::Range(one), Self::Range(other)) => one.max < other.min || other.max < one.min,
+            _ => false,
+        }
+    }
+
+    /// Whether it is an expression that tells `HEAD` from `GET`.
+    pub(crate) fn is_regex_for_head(&self) -> bool {
+        matches!(self, Self::Regex(_)) && self.holds(b"HEAD") && !self.holds(b"GET")
+    }
+
     fn is_number(&self) -> bool {
         match self {
             Self::Equal(text) => text.iter().all(u8::is_ascii_digit),
             Self::Glob(pieces) => pieces.iter().flatten().all(u8::is_ascii_digit),
             Self::Net(_) => false,
+            Self::Range(_) => true,
+            Self::Regex(regex) => regex.is_for_numbers(),
         }
     }
 
@@ -98,6 +119,8 @@ impl Pattern {
             Self::Equal(known) => bytes_equal(known, value),
             Self::Glob(pieces) => glob(pieces, value),
             Self::Net(net) => is_within(net, value),
+            Self::Range(range) => range.holds(value),
+            Self::Regex(regex) => regex.is_found_in(value),
         }
     }
 }
@@ -144,6 +167,16 @@ impl Condition {
 }
 
 impl Clause {
+    /// Whether it fails only because a range meets a [malformed number](is_malformed_number).
+    pub(super) fn lacks_number(&self, facts: &Facts<'_>) -> bool {
+        let (Self::Attribute(slot, patterns) | Self::Claim(slot, patterns)) = self else {
+            return false;
+        };
+        patterns.iter().any(|pattern| matches!(pattern, Pattern::Range(_)))
+            && facts.value(*slot).is_some_and(|value| each_value(value).any(is_malformed_number))
+            && !self.holds(facts)
+    }
+
     /// Not inlined, though its callers are: inlined, it would load for each clause what only some
     /// kinds of clause need.
     #[inline(never)]

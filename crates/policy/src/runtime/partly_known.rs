@@ -19,6 +19,7 @@ pub(super) type Truth = Option<bool>;
 /// The part of a request that is unknown.
 pub(super) enum Unknown {
     /// The values in these slots, one bit each, and the account and the tier that follow from them.
+    /// Also whether a malformed number is in a range.
     Values(u32),
     /// The method, and so whether the request is in these route sets.
     Method(Vec<u64>),
@@ -73,6 +74,7 @@ impl PartlyKnown<'_> {
             }
             (Clause::Attribute(slot, _) | Clause::Claim(slot, _) | Clause::Lacks(slot), _) => {
                 self.is_unclear_to_conditions(*slot)
+                    || matches!(self.unknown, Unknown::Values(_)) && clause.lacks_number(self.facts)
             }
             (Clause::Tier(_) | Clause::LacksTier, _) => self.is_tier_unclear(),
             (Clause::Method(_) | Clause::Path(_) | Clause::Address(..), _) => false,

@@ -126,6 +126,12 @@ impl<'a> Facts<'a> {
         self.request.value(slot).or_else(|| self.recorded.as_ref()?.value(slot, self.account))
     }
 
+    /// The value that an operator has recorded in a slot for the request's account.
+    pub(crate) fn recorded_value(&self, slot: u16) -> Option<&'a [u8]> {
+        let recorded = self.recorded.as_ref()?;
+        recorded.identities?.find(&recorded.attribute(slot)?.hasher, self.account?)?.tier
+    }
+
     /// Says what is wrong with a request that needs a known tier and has none.
     pub(crate) fn tier_problem(&self, slot: u16) -> (u16, ValueProblem) {
         (slot, if self.names_tier { ValueProblem::Invalid } else { ValueProblem::Missing })

@@ -11,7 +11,11 @@ use std::sync::Arc;
 
 use crate::maxima::STEPS_MAX;
 use crate::path::normalize_method;
+use crate::segment::SegmentTemplate;
 use crate::text::route::{PathSegment, Route};
+
+/// The steps of compiling a policy that it takes to compare a segment with a template.
+const TEMPLATE_STEPS: u64 = 10;
 
 /// Number of a route set within its API.
 pub(crate) type RouteSetId = u16;
@@ -103,6 +107,8 @@ pub(crate) struct Router {
 struct RouteNode {
     /// The next node for each literal segment, sorted by segment.
     literals: Vec<(Box<[u8]>, u32)>,
+    /// The next node for each segment with parameters beside text.
+    templates: Vec<(SegmentTemplate, u32)>,
     /// The next node for any other segment.
     any: Option<u32>,
     /// Routes that end at this node.
@@ -190,6 +196,16 @@ impl Router {
                         Ok(index) => literals[index].1,
                         Err(index) => {
                             literals.insert(index, (literal.as_slice().into(), fresh));
+                            fresh
+                        }
+                    }
+                }
+                PathSegment::Template(template, _) => {
+                    let templates = &mut self.nodes[node].templates;
+                    match templates.iter().find(|(known, _)| known == template) {
+                        Some((_, next)) => *next,
+                        None => {
+                            templates.push((template.clone(), fresh));
                             fresh
                         }
                     }
@@ -286,7 +302,7 @@ impl Router {
             mark(&node.ends, method, matched);
             return;
         };
-        if node.literals.is_empty() && node.any.is_none() {
+        if node.literals.is_empty() && node.any.is_none() && node.templates.is_empty() {
             return;
         }
         let length = rest.iter().position(|byte| *byte == b'/').unwrap_or(rest.len());
@@ -294,6 +310,11 @@ impl Router {
         let tail = rest.get(length + 1..);
         if let Some(next) = node.after(segment) {
             self.walk(next, tail, method, matched);
+        }
+        for (template, next) in &node.templates {
+            if template.matches(segment) {
+                self.walk(*next, tail, method, matched);
+            }
         }
         if let Some(any) = node.any {
             self.walk(any, tail, method, matched);
@@ -346,7 +367,24 @@ impl Search<'_> {
                 self.visit(child, after);
             }
         } else if overlaps {
-            for (_, child) in &node.literals {
+            for (literal, child) in &node.literals {
+                match next {
+                    Some(PathSegment::Template(own, _)) if !own.matches(literal) => {
+                        *self.steps += 1
+                    }
+                    _ => self.visit(*child, after),
+                }
+            }
+        }
+        for (template, child) in &node.templates {
+            *self.steps += TEMPLATE_STEPS;
+            let is_related = match next {
+                Some(PathSegment::Literal(literal)) => template.matches(literal),
+                Some(PathSegment::Template(own, _)) if overlaps => template.overlap(own).is_some(),
+                Some(PathSegment::Template(own, _)) => template.covers(own),
+                Some(PathSegment::Any(_)) | None => overlaps,
+            };
+            if is_related {
                 self.visit(*child, after);
             }
         }
@@ -420,11 +458,28 @@ mod tests {
         route.segments.iter().zip(segments).all(|(segment, found)| match segment {
             PathSegment::Literal(literal) => literal.eq_ignore_ascii_case(found.as_bytes()),
             PathSegment::Any(_) => true,
+            PathSegment::Template(template, _) => fits(&template.example(), found.as_bytes()),
         })
     }
 
+    /// Each `x` in the pattern stands for at least one byte.
+    fn fits(pattern: &[u8], text: &[u8]) -> bool {
+        match (pattern, text) {
+            ([b'x', rest @ ..], _) => (1..=text.len()).any(|taken| fits(rest, &text[taken..])),
+            ([own, rest @ ..], [byte, text @ ..]) => {
+                own.eq_ignore_ascii_case(byte) && fits(rest, text)
+            }
+            _ => pattern.is_empty() && text.is_empty(),
+        }
+    }
+
     fn route_text() -> impl Strategy<Value = String> {
-        let segment = prop::sample::select(vec!["a", "b", "C", ":x", ":y"]);
+        let segment = prop_oneof![
+            3 => prop::sample::select(vec!["a", "b", "C", ":x", ":y"]),
+            1 => prop::sample::select(vec![
+                "a.b", "{x}", "a{x}", "{x}.B", "{x}.{y}", "a.{x}b", "{x}.{y}.{z}",
+            ]),
+        ];
         let method = prop::sample::select(vec!["", "GET ", "HEAD ", "POST "]);
         (method, prop::collection::vec(segment, 0..4), any::<bool>()).prop_map(
             |(method, segments, rest)| {
@@ -438,7 +493,7 @@ mod tests {
     }
 
     fn request() -> impl Strategy<Value = (&'static str, String)> {
-        let segment = prop::sample::select(vec!["a", "B", "c", "d"]);
+        let segment = prop_oneof![3 => "[aBcd]", 1 => "[aB.]{0,4}[aB]"];
         let method = prop::sample::select(vec!["GET", "HEAD", "POST", "PUT"]);
         (method, prop::collection::vec(segment, 0..5))
             .prop_map(|(method, segments)| (method, format!("/{}", segments.join("/"))))

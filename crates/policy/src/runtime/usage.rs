@@ -164,7 +164,7 @@ impl Handle {
         };
         let mut endpoint = Vec::new();
         if !method.is_empty() && !path.is_empty() {
-            write_endpoint(method, path, &mut endpoint);
+            write_endpoint(method, path, self.endpoint_case, &mut endpoint);
         }
         Routed { method, path, endpoint, matched }
     }

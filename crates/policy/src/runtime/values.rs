@@ -6,6 +6,8 @@
 
 use std::sync::Arc;
 
+use crate::range::{NumberRange, is_malformed_number, whole_number};
+
 use super::address::{self, TEXT_BYTES};
 use super::request::Facts;
 use super::router::{RouteSetId, Router};
@@ -38,13 +40,15 @@ pub(crate) enum Choice {
     /// By the first route set that the request is in. Narrower sets come first.
     Routes { entries: Arc<[(RouteSetId, Next)]>, other: Next },
     /// By the value of the attribute in this slot: first by whole values, which are sorted, and then
-    /// by how a value begins, the longest beginning first.
+    /// by how a value begins, the longest beginning first, or by ranges.
     Attribute {
         slot: u16,
         /// Whether the value is an address. Its usual spelling is looked up first.
         is_address: bool,
         entries: Arc<[(Box<[u8]>, Next)]>,
         begins: Arc<[(Box<[u8]>, Next)]>,
+        /// The ranges, sorted, each with the index of its key in `entries`.
+        ranges: Arc<[(NumberRange, usize)]>,
         other: Next,
     },
 }
@@ -175,9 +179,12 @@ impl<T> Values<T> {
     /// For each table by the attribute in this slot, the key of the entry for a value.
     pub(crate) fn keys_for(&self, attribute: u16, value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
         self.choices().iter().filter_map(move |choice| match choice {
-            Choice::Attribute { slot, entries, begins, .. } if *slot == attribute => {
+            Choice::Attribute { slot, entries, begins, ranges, .. } if *slot == attribute => {
                 if entries.iter().any(|(known, _)| **known == *value) {
                     return Some(value.to_vec());
+                }
+                if let Some((key, _)) = in_ranges(ranges, value).and_then(|at| entries.get(at)) {
+                    return Some(key.to_vec());
                 }
                 let begin = begins.iter().find(|(begin, _)| value.starts_with(begin));
                 Some([begin.map_or(&[][..], |(begin, _)| begin), b"*"].concat())
@@ -226,7 +233,28 @@ fn descend(root: Next, choices: &[Choice], facts: &Facts<'_>) -> Result<Option<u
     }
 }
 
+/// The index of the entry whose range has a value.
+#[inline(never)]
+fn in_ranges(ranges: &[(NumberRange, usize)], value: &[u8]) -> Option<usize> {
+    let number = whole_number(value)?;
+    let (range, entry) = ranges.get(ranges.partition_point(|(range, _)| range.max < number))?;
+    range.has(number).then_some(*entry)
+}
+
 impl Choice {
+    /// Whether it has ranges, and the request a [malformed number](is_malformed_number) that is none
+    /// of its words.
+    pub(super) fn lacks_number(&self, facts: &Facts<'_>) -> bool {
+        let Self::Attribute { slot, entries, ranges, .. } = self else { return false };
+        let value = facts.value(*slot).unwrap_or_default();
+        if ranges.is_empty() || !is_malformed_number(value) {
+            return false;
+        }
+
+        let found = entries.binary_search_by(|(known, _)| (**known).cmp(value)).ok();
+        found.is_none_or(|found| ranges.iter().any(|(_, entry)| *entry == found))
+    }
+
     /// Picks the next step for a request.
     #[inline(always)]
     fn next(&self, facts: &Facts<'_>) -> Result<Next, NoTier> {
@@ -241,11 +269,12 @@ impl Choice {
                 let first = entries.iter().find(|(set, _)| Router::is_in(*set, facts.matched));
                 first.map_or(*other, |(_, next)| *next)
             }
-            Self::Attribute { slot, is_address, entries, begins, other } => {
+            Self::Attribute { slot, is_address, entries, begins, ranges, other } => {
                 let find = |value: &[u8]| match entries
                     .binary_search_by(|(known, _)| (**known).cmp(value))
                 {
                     Ok(index) => entries.get(index),
+                    Err(_) if !ranges.is_empty() => entries.get(in_ranges(ranges, value)?),
                     Err(_) => begins.iter().find(|(begin, _)| value.starts_with(begin)),
                 };
                 let found = facts.value(*slot).and_then(|value| match is_address {

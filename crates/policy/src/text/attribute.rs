@@ -13,7 +13,11 @@ use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
 const SOURCE_NAME_BYTES_MAX: usize = 256;
 
 /// Names whose values the language defines.
-const BUILT_IN: [&str; 7] = ["ip", "method", "path", "route", "class", "endpoint", "limit"];
+pub(crate) const BUILT_IN: [&str; 7] =
+    ["ip", "method", "path", "route", "class", ENDPOINT, "limit"];
+
+/// The one of them that a policy may declare, and only with `ignore_case`.
+pub(crate) const ENDPOINT: &str = "endpoint";
 
 /// The names under which callers send the parts of a request that have attributes in them.
 pub const CARRIERS: [&str; 4] = ["@query", "@cookie", "@host", "@authorization"];
@@ -133,10 +137,7 @@ fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
     let name = &entry.key;
     let before = errors.len();
     check_name("attribute", name, errors);
-    if BUILT_IN.contains(&&*name.value) {
-        let message = format!("`{}` has a meaning of its own", name.value);
-        errors.push_with_help(ErrorCode::ReservedName, name.span, message, "choose another name");
-    }
+    check_not_built_in(entry, errors);
     let help = "write `{ header = \"X-Team\" }`, `{ query = \"api_key\" }`, `{ cookie = \"sid\" }`, \
                 `{ host = true }`, `{ bearer = true }`, `{ claim = \"sub\" }`, \
                 `{ account = true }` or `{ ignore_case = true }`";
@@ -155,7 +156,10 @@ fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
     let default = keys.take("default").and_then(|entry| default(entry, is_of_account, errors));
     keys.finish(errors);
     if is_of_account {
-        check_of_account(name, origins.first(), errors);
+        check_of_account(name, origins.first().filter(|_| !is_verified), errors);
+    }
+    if is_of_account && is_verified {
+        errors.need_language(8);
     }
     match (origins.as_slice(), is_verified) {
         _ if errors.len() > before => {}
@@ -199,9 +203,25 @@ fn attribute(entry: &TomlEntry, errors: &mut Errors) -> Option<AttributeText> {
     })
 }
 
+fn check_not_built_in(entry: &TomlEntry, errors: &mut Errors) {
+    let name = &entry.key;
+    let is_only_case = matches!(&entry.node.value, TomlValue::Table(table)
+        if table.entries.iter().all(|entry| entry.key.value == "ignore_case"));
+    let help = match &*name.value {
+        ENDPOINT if is_only_case => return errors.need_language(8),
+        "ip" => "customers could forge it; the server takes it from the proxies in --http-trusted",
+        name if BUILT_IN.contains(&name) => "choose another name",
+        _ => return,
+    };
+    let message = format!("`{}` has a meaning of its own", name.value);
+    errors.push_with_help(ErrorCode::ReservedName, name.span, message, help);
+}
+
 /// Reads `header`. Some headers have a source of their own, which reads them as servers do.
 fn header(keys: &mut Keys<'_>, attribute: &Text, errors: &mut Errors) -> Option<Origin> {
     let name = source_name(keys, "header", NOT_IN_HEADERS, errors)?.to_ascii_lowercase();
+    errors.need_language(8);
+
     let span = attribute.span;
     match &*name {
         _ if !name.is_ascii() => {

@@ -34,7 +34,8 @@ pub(crate) fn check(attribute: &str, value: &str) -> Result<(), TextProblem> {
     check_ends(value)?;
     let literal = || TextProblem::new(format!("`{value}` is compared as it is written"));
     if value.starts_with('^') {
-        return Err(literal().with_help("there are no expressions, but `*` stands for any text"));
+        return Err(literal()
+            .with_help(format!("in a condition, write `{attribute} = {{ regex = '{value}' }}`")));
     }
     if value.starts_with('!') {
         return Err(literal().with_help("`except` and `unless` say what to leave out"));

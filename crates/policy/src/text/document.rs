@@ -9,11 +9,13 @@ use tollkeeper_engine::reservation::{Unsettled, Weight};
 use tollkeeper_engine::time::{Nanos, UtcTime};
 
 use super::attribute::AttributeText;
+use super::comparison::Comparison;
 use super::error::Span;
 use super::field::Field;
 use super::presets::Preset;
 use super::quota::{QuotaContext, QuotaText};
 use super::route::Route;
+use super::scale::ScaleText;
 use super::tree::{Text, TomlNode};
 use super::value_tree::ValueTree;
 use super::words::{
@@ -111,7 +113,7 @@ pub(crate) enum MatchText {
     Class(Text),
     Route(RouteText),
     /// A table: each key must match one of its values. A key without values must be absent.
-    All(Vec<(Text, Vec<Text>)>),
+    All(Vec<(Text, Vec<Comparison>)>),
 }
 
 /// One entry of `deny` or `bypass`.
@@ -134,6 +136,7 @@ pub(crate) struct LimitText {
     pub(crate) per: Vec<Text>,
     pub(crate) kind: Kind,
     pub(crate) quotas: ValueTree<QuotaText>,
+    pub(crate) scale: Option<ScaleText>,
     pub(crate) quota_span: Span,
     pub(crate) quota_context: QuotaContext,
     pub(crate) tz: Option<Text>,

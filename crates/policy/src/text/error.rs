@@ -140,8 +140,8 @@ pub(crate) struct Errors {
     warnings: Vec<Finding>,
     /// All errors, also those that are not kept.
     count: usize,
-    /// Whether there was a call of [`Errors::tolerate`].
-    pub(crate) has_tolerated: bool,
+    /// Earlier versions of the language find an error in the text.
+    pub(crate) language_min: u8,
 }
 
 /// An error or a warning with its location, and how to fix it.
@@ -177,6 +177,11 @@ impl Errors {
         }
     }
 
+    /// Notes something that is an error before this version of the language.
+    pub(crate) fn need_language(&mut self, version: u8) {
+        self.language_min = self.language_min.max(version);
+    }
+
     /// Warns of something that is an error up to version 3 of the language.
     pub(crate) fn tolerate(
         &mut self,
@@ -185,7 +190,7 @@ impl Errors {
         message: impl Into<String>,
         help: impl Into<String>,
     ) {
-        self.has_tolerated = true;
+        self.need_language(4);
         self.warn(code, span, message, help);
     }
 

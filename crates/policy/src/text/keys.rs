@@ -7,7 +7,7 @@ use super::document::RouteText;
 use super::error::{Errors, Span, did_you_mean, similar_or_all};
 use super::route::Route;
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
-use super::warnings;
+use super::{lookalikes, warnings};
 
 /// What to write instead of keys that a table does not have.
 #[derive(Clone, Copy, Default)]
@@ -251,7 +251,13 @@ pub(crate) fn route(text: &Text, errors: &mut Errors) -> Option<RouteText> {
     }
     warnings::check_route(text, errors);
     match Route::parse(&text.value) {
-        Ok(route) => Some(RouteText { text: text.clone(), route }),
+        Ok(route) => {
+            if text.value.contains('{') {
+                errors.need_language(8);
+            }
+            lookalikes::check_route(text, errors);
+            Some(RouteText { text: text.clone(), route })
+        }
         Err(problem) => {
             errors.push_problem(ErrorCode::Route, text.span, problem);
             None

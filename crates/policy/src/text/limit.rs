@@ -21,6 +21,7 @@ use super::matching::matches;
 use super::prepaid;
 use super::quota::{self, QuotaContext, QuotaText};
 use super::route::Route;
+use super::scale;
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
 use super::value_tree::{Selector, ValueTable, ValueTree};
 use super::warnings;
@@ -65,6 +66,7 @@ const HINTS: Hints = Hints {
         ("tier tiers class attr", "tables belong to a kind, as in `fixed.tier = { free = … }`"),
         ("enabled disabled active", "write `mode = \"off\"`"),
         ("dry_run shadow_mode", "write `mode = \"shadow\"`"),
+        ("times multiply multiplier factor seats per_seat quota_from", scale::HELP),
         ("weight hits points quantity", "write `cost = 5`"),
         ("timezone time_zone zone", "write `tz = \"Europe/Berlin\"`"),
         (
@@ -106,6 +108,7 @@ pub(super) fn limit(
     let kind = kind(name, &mut keys, errors);
     let timing = timing(&mut keys, errors);
     let payment = prepaid::settings(&mut keys, kind.map(|(kind, _)| kind), errors);
+    let scale = keys.take("scale").and_then(|entry| scale::scale(&entry.node, errors));
     keys.finish(errors);
 
     let (kind, quota_entry) = kind?;
@@ -122,6 +125,7 @@ pub(super) fn limit(
         per: counting.per,
         kind,
         quotas,
+        scale,
         quota_span: quota_entry.node.span,
         quota_context,
         tz: timing.tz,
@@ -599,7 +603,7 @@ pub(super) fn tree<T>(
 }
 
 /// What tables of values may be by.
-const SELECTORS: [&str; 4] = ["tier", "class", "route", "attr"];
+const SELECTORS: [&str; 5] = ["tier", "class", "route", "attr", "range"];
 
 fn unknown_selector(key: &Text, errors: &mut Errors) {
     let name = &key.value;
@@ -620,7 +624,7 @@ fn selector<'t>(
     table: &'t TomlTable,
     errors: &mut Errors,
 ) -> Option<(Selector, Text, &'t [TomlEntry])> {
-    let help = "tables of values are by `.tier`, `.class`, `.route` or `.attr.NAME`";
+    let help = "tables of values are by `.tier`, `.class`, `.route`, `.attr.NAME` or `.range.NAME`";
     let entry = match table.entries.as_slice() {
         [entry] => entry,
         [] => {
@@ -647,19 +651,23 @@ fn selector<'t>(
         "tier" => Selector::Tier,
         "class" => Selector::Class,
         "route" => Selector::Route,
-        "attr" => {
+        word @ ("attr" | "range") => {
             let [attribute] = entries(&entry.node, errors) else {
                 let help = "as in `.attr.region = { eu = …, \"*\" = … }`";
                 errors.push_with_help(
                     ErrorCode::Tables,
                     entry.key.span,
-                    "`attr` names one attribute",
+                    format!("`{word}` names one attribute"),
                     help,
                 );
                 return None;
             };
             check_name("attribute", &attribute.key, errors);
             let list = entries(&attribute.node, errors);
+            if word == "range" {
+                errors.need_language(8);
+                return Some((Selector::Range, attribute.key.clone(), list));
+            }
             return Some((Selector::Attribute, attribute.key.clone(), list));
         }
         _ => {

@@ -1,15 +1,18 @@
 //! Reads which requests a limit or a rule is for.
 
+use std::collections::BTreeSet;
+
 use crate::maxima::LIST_ENTRIES_MAX;
 
 use super::code::ErrorCode;
+use super::comparison::{Comparison, comparison};
 use super::document::MatchText;
 use super::error::Errors;
-use super::keys::{check_name, expected_with_help, route, text, texts, too_many, unknown};
+use super::keys::{check_name, expected_with_help, route, text, too_many, unknown};
 use super::route::Route;
-use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
+use super::tree::{TomlEntry, TomlNode, TomlTable, TomlValue};
 use super::words::DescriptorKeys;
-use super::{attribute_value, warnings};
+use super::{attribute_value, lookalikes, warnings};
 
 /// Words in conditions that people write for `class`, `route` and so on. No attribute may be called
 /// so: the condition would load, and never match.
@@ -40,7 +43,36 @@ pub(super) fn matches(
             found.push(MatchText::Class(text.clone()));
         }
     }
+    if form == DescriptorKeys::Special {
+        check_lookalikes(&found, errors);
+    }
     found
+}
+
+fn check_lookalikes(matches: &[MatchText], errors: &mut Errors) {
+    let mut values = Vec::new();
+    for entry in matches {
+        match entry {
+            MatchText::Class(_) => {}
+            MatchText::Route(route) => values.push(("route", &route.text)),
+            MatchText::All(all) => {
+                for (key, alternatives) in all {
+                    let texts = alternatives.iter().filter_map(Comparison::plain);
+                    values.extend(texts.map(|text| (key.value.as_str(), text)));
+                }
+            }
+        }
+    }
+
+    let without_methods = values.iter().filter_map(|(_, text)| text.value.rsplit(' ').next());
+    let siblings: BTreeSet<&str> = without_methods.collect();
+    for (key, value) in &values {
+        let has_own_check = matches!(*key, "class" | "route" | "tier" | "limit")
+            || *key == "status" && warnings::is_range(&value.value);
+        if !has_own_check {
+            lookalikes::check_value(key, value, &siblings, errors);
+        }
+    }
 }
 
 fn condition(
@@ -65,8 +97,11 @@ fn condition(
             all.push((entry.key.clone(), Vec::new()));
             continue;
         }
-        let values: Vec<Text> = texts(&entry.node, errors).into_iter().cloned().collect();
-        if values.is_empty() {
+        let name = entry.key.value.as_str();
+        let nodes = entry.node.as_list();
+        let values: Vec<_> =
+            nodes.iter().filter_map(|node| comparison(name, node, errors)).collect();
+        if nodes.is_empty() {
             errors.push(
                 ErrorCode::Missing,
                 entry.key.span,
@@ -74,11 +109,10 @@ fn condition(
             );
         }
         too_many("values", values.len(), LIST_ENTRIES_MAX, entry.key.span, errors);
-        let name = entry.key.value.as_str();
         // A plain key may have any name, and any text as its value.
         if form == DescriptorKeys::Special {
             if !matches!(name, "class" | "route" | "tier") {
-                for value in &values {
+                for value in values.iter().filter_map(Comparison::plain) {
                     attribute_value::report(name, value, errors);
                 }
             }

@@ -2,8 +2,10 @@
 
 use crate::maxima::ROUTE_SEGMENTS_MAX;
 use crate::path::{METHODS, normalize};
+use crate::segment::{Parameter, SegmentTemplate, is_parameter_name};
 
 use super::error::{TextProblem, did_you_mean};
+use super::lookalikes::with_braces;
 
 /// A method and a path pattern: `POST /v1/images/:id/cancel`, `GET *`, `/prompt/*`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +25,67 @@ pub(crate) enum PathSegment {
     Literal(Vec<u8>),
     /// Any single segment. The name is for `per`.
     Any(String),
+    /// Parameters beside text, and their names.
+    Template(SegmentTemplate, Vec<String>),
+}
+
+impl PathSegment {
+    /// Reads one segment of a pattern.
+    fn parse(segment: &str, pattern: &str) -> Result<Self, TextProblem> {
+        if let Some(name) = segment.strip_prefix(':') {
+            if is_parameter_name(name) {
+                return Ok(Self::Any(name.to_owned()));
+            }
+            let help = match with_braces(segment) {
+                meant if segment.contains('.') && SegmentTemplate::parse(&meant).is_some() => {
+                    format!("beside text, a parameter has braces: `{meant}`")
+                }
+                _ => "a segment that varies is written as `:id`".to_owned(),
+            };
+            let message = format!("`{segment}` needs a name of letters, digits and `_`");
+            return Err(TextProblem::new(message).with_help(help));
+        }
+        if segment == ".*" {
+            return Err(TextProblem::new("`.*` is a regular expression")
+                .with_help("write `*` for the rest of a path, or `:name` for one segment"));
+        }
+        if segment.contains('*') {
+            let help = format!(
+                "`*` is the whole rest of a path, `:name` one segment; for a part of one, write \
+                 `{{name}}`, or `{{ path = \"{pattern}\" }}`"
+            );
+            let message = format!("`*` within the segment `{segment}`");
+            return Err(TextProblem::new(message).with_help(help));
+        }
+
+        Ok(match SegmentTemplate::parse(segment) {
+            Some((template, names)) if template.is_bare() => Self::Any(names.concat()),
+            Some((template, names)) => Self::Template(template, names),
+            None => Self::Literal(segment.to_ascii_lowercase().into_bytes()),
+        })
+    }
+
+    /// Whether it matches every segment that the other matches.
+    fn covers(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Any(_), _) => true,
+            (Self::Literal(mine), Self::Literal(theirs)) => mine == theirs,
+            (Self::Template(mine, _), Self::Literal(theirs)) => mine.matches(theirs),
+            (Self::Template(mine, _), Self::Template(theirs, _)) => mine.covers(theirs),
+            _ => false,
+        }
+    }
+
+    /// A segment that both match, if there is one.
+    fn overlap(&self, other: &Self) -> Option<Vec<u8>> {
+        match (self, other) {
+            (Self::Literal(text), _) => other.covers(self).then(|| text.clone()),
+            (_, Self::Literal(text)) => self.covers(other).then(|| text.clone()),
+            (Self::Template(mine, _), Self::Template(theirs, _)) => mine.overlap(theirs),
+            (Self::Template(only, _), _) | (_, Self::Template(only, _)) => Some(only.example()),
+            (Self::Any(_), Self::Any(_)) => Some(b"x".to_vec()),
+        }
+    }
 }
 
 impl Route {
@@ -42,6 +105,7 @@ impl Route {
             check_method(method)?;
         }
         let pattern = if pattern == "/*" { "*" } else { pattern };
+        check_no_regex(pattern)?;
         if pattern != "*" && !pattern.starts_with('/') {
             let after_host = pattern.split_once("://").and_then(|(_, rest)| rest.split_once('/'));
             let help = match after_host {
@@ -52,7 +116,7 @@ impl Route {
                 TextProblem::new(format!("`{pattern}` is not a path pattern")).with_help(help)
             );
         }
-        if let Some(meant) = with_colons(pattern) {
+        if let Some(meant) = with_colons(pattern).filter(|_| !has_only_own_brackets(pattern)) {
             return Err(TextProblem::new(format!("`{pattern}` matches no request"))
                 .with_help(format!("a segment that varies is written as `:name`: `{meant}`")));
         }
@@ -66,25 +130,8 @@ impl Route {
             }
             if segment == "*" {
                 rest = true;
-            } else if let Some(name) = segment.strip_prefix(':') {
-                if !is_segment_name(name) {
-                    return Err(TextProblem::new(format!(
-                        "`{segment}` needs a name of letters, digits and `_`"
-                    ))
-                    .with_help("a segment that varies is written as `:id`"));
-                }
-                segments.push(PathSegment::Any(name.to_owned()));
-            } else if segment == ".*" {
-                return Err(TextProblem::new("`.*` is a regular expression")
-                    .with_help("write `*` for the rest of a path, or `:name` for one segment"));
-            } else if segment.contains('*') {
-                return Err(TextProblem::new(format!("`*` within the segment `{segment}`"))
-                    .with_help(format!(
-                        "`*` is the whole rest of a path, `:name` one segment; for a part of one, \
-                         write `{{ path = \"{pattern}\" }}`"
-                    )));
             } else {
-                segments.push(PathSegment::Literal(segment.to_ascii_lowercase().into_bytes()));
+                segments.push(PathSegment::parse(segment, pattern)?);
             }
         }
         if segments.len() > ROUTE_SEGMENTS_MAX {
@@ -103,11 +150,18 @@ impl Route {
         &self.text
     }
 
-    /// The position of the segment with this name, from 0.
-    pub(crate) fn position_of(&self, name: &str) -> Option<usize> {
-        let is_called =
-            |segment: &PathSegment| matches!(segment, PathSegment::Any(known) if known == name);
-        self.segments.iter().position(is_called)
+    /// Where the parameter with this name is.
+    pub(crate) fn parameter(&self, name: &str) -> Option<Parameter> {
+        self.segments.iter().enumerate().find_map(|(position, segment)| {
+            let within = match segment {
+                PathSegment::Any(known) if known == name => None,
+                PathSegment::Template(template, names) => {
+                    Some((template.clone(), names.iter().position(|known| known == name)?))
+                }
+                _ => return None,
+            };
+            Some(Parameter { segment: position, within })
+        })
     }
 
     /// Whether this route matches every request that `other` matches.
@@ -138,12 +192,7 @@ impl Route {
         let theirs = &other.segments;
         let length_fits =
             if self.rest { mine.len() <= theirs.len() } else { mine.len() == theirs.len() };
-        length_fits
-            && mine.iter().zip(theirs).all(|(mine, theirs)| match (mine, theirs) {
-                (PathSegment::Any(_), _) => true,
-                (PathSegment::Literal(mine), PathSegment::Literal(theirs)) => mine == theirs,
-                (PathSegment::Literal(_), PathSegment::Any(_)) => false,
-            })
+        length_fits && mine.iter().zip(theirs).all(|(mine, theirs)| mine.covers(theirs))
     }
 
     /// A request that both routes match, if there is one.
@@ -162,15 +211,8 @@ impl Route {
         }
         let mut request = format!("{method} ");
         for index in 0..length {
-            let literal = |segments: &[PathSegment]| match segments.get(index) {
-                Some(PathSegment::Literal(literal)) => Some(literal.clone()),
-                _ => None,
-            };
-            let segment = match (literal(a), literal(b)) {
-                (Some(a), Some(b)) if a != b => return None,
-                (Some(literal), _) | (None, Some(literal)) => literal,
-                (None, None) => b"x".to_vec(),
-            };
+            let any = PathSegment::Any(String::new());
+            let segment = a.get(index).unwrap_or(&any).overlap(b.get(index).unwrap_or(&any))?;
             request.push('/');
             request.push_str(&String::from_utf8_lossy(&segment));
         }
@@ -215,6 +257,7 @@ pub(super) fn check_method(method: &str) -> Result<(), TextProblem> {
 
 /// Refuses a text that whole paths are compared with, if no path is like it. `*` is any text in it.
 pub(super) fn check_path(text: &str) -> Result<(), TextProblem> {
+    check_no_regex(text)?;
     let route = with_colons(text).or_else(|| text.contains("/:").then(|| text.to_owned()));
     if let Some(route) = route {
         return Err(TextProblem::new(format!(
@@ -231,19 +274,39 @@ fn check_normal(pattern: &str) -> Result<(), TextProblem> {
     let added = if pattern.starts_with('*') { "/" } else { "" };
     let whole = format!("{added}{pattern}");
     let mut scratch = Vec::new();
-    let normal = normalize(whole.as_bytes(), &mut scratch);
-    if normal == whole.as_bytes() {
+    let mut normal = String::from_utf8_lossy(normalize(whole.as_bytes(), &mut scratch));
+    if pattern.contains('{') {
+        normal = normal.replace("%7B", "{").replace("%7D", "}").into();
+    }
+    if normal == whole {
         return Ok(());
     }
-    let normal = String::from_utf8_lossy(&normal[added.len()..]);
+    let normal = &normal[added.len()..];
     Err(TextProblem::new(format!(
         "`{pattern}` matches no request, since paths are compared in normal form"
     ))
     .with_help(format!("the normal form is `{normal}`")))
 }
 
-fn is_segment_name(name: &str) -> bool {
-    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+/// Whether all brackets in a pattern are those of parameters such as `{id}`.
+fn has_only_own_brackets(pattern: &str) -> bool {
+    let mut with_braces = pattern.split('/').filter(|segment| segment.contains(['{', '}']));
+    !pattern.contains(['<', '['])
+        && with_braces.all(|segment| SegmentTemplate::parse(segment).is_some())
+}
+
+/// Refuses a pattern that only a regular expression would have.
+fn check_no_regex(pattern: &str) -> Result<(), TextProblem> {
+    // Other routers put expressions into their parameters, and `with_colons` helps with those.
+    if pattern.contains(['{', '<']) {
+        return Ok(());
+    }
+    if !["^", "|", "\\d", "\\w", "\\.", "]+", "]*"].iter().any(|part| pattern.contains(part)) {
+        return Ok(());
+    }
+    let regex = pattern.trim_start_matches('^').trim_end_matches('$');
+    Err(TextProblem::new(format!("`{pattern}` matches no request"))
+        .with_help(format!("an expression is written as `{{ path = {{ regex = '^{regex}$' }} }}`")))
 }
 
 /// The pattern with `:name` for segments that vary, if it has any that are written as other routers
@@ -257,7 +320,7 @@ fn with_colons(pattern: &str) -> Option<String> {
         let mut parts = inner.split(':');
         let name = if opens == "<" { parts.next_back() } else { parts.next() };
         let name = name.unwrap_or_default().replace('-', "_");
-        if is_segment_name(&name) { format!(":{name}") } else { "*".to_owned() }
+        if is_parameter_name(&name) { format!(":{name}") } else { "*".to_owned() }
     };
     let segments = || pattern.split('/').map(own_form).collect::<Vec<_>>();
     pattern.contains(OPENS).then(|| segments().join("/"))

@@ -193,7 +193,7 @@ fn table_of(entry: &MatchText) -> Option<BTreeMap<&str, BTreeSet<&str>>> {
     let MatchText::All(keys) = entry else { return None };
     let mut table = BTreeMap::new();
     for (key, values) in keys {
-        table.insert(&*key.value, values.iter().map(|text| &*text.value).collect());
+        table.insert(&*key.value, values.iter().map(|value| &*value.text.value).collect());
     }
     Some(table)
 }

@@ -87,7 +87,7 @@ fn read_parts(sum: &TomlEntry, sums: &[TomlEntry], errors: &mut Errors) -> Optio
 /// Whether a table gives every request a price, whatever the request lacks. Reports it otherwise.
 fn check_table(table: &ValueTable<Weight>, errors: &mut Errors) -> bool {
     if matches!(table.by, Selector::Class | Selector::Route) {
-        let message = "weights must be by `.tier` or `.attr.NAME`";
+        let message = "weights must be by `.tier`, `.attr.NAME` or `.range.NAME`";
         let help = "the limit's `cost` can multiply the sum by class or route";
         errors.push_with_help(ErrorCode::Tables, table.at.span, message, help);
         return false;

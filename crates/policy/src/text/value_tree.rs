@@ -27,6 +27,8 @@ pub(crate) enum Selector {
     Route,
     /// The attribute with the name in [`ValueTable::at`].
     Attribute,
+    /// The same, by ranges of numbers.
+    Range,
 }
 
 /// The key of the entry for everything that has no entry of its own.

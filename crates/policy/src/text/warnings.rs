@@ -7,6 +7,7 @@ use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::time::Nanos;
 
 use super::code::ErrorCode;
+use super::comparison::{Comparison, ComparisonForm};
 use super::document::{ApiText, LimitText, MatchText};
 use super::error::{Errors, did_you_mean};
 use super::quota::QuotaText;
@@ -14,7 +15,7 @@ use super::tree::Text;
 use super::words::Mode;
 
 /// Warns of a misspelled key of a condition, and of a range of statuses such as `4xx`.
-pub(super) fn check_condition(key: &Text, values: &[Text], errors: &mut Errors) {
+pub(super) fn check_condition(key: &Text, values: &[Comparison], errors: &mut Errors) {
     let name = key.value.as_str();
     let known = ["class", "route", "tier", "method", "path", "limit"];
     if !known.contains(&name)
@@ -23,7 +24,11 @@ pub(super) fn check_condition(key: &Text, values: &[Text], errors: &mut Errors) 
         let message = format!("only requests with an attribute `{name}` match this");
         errors.warn(ErrorCode::NoMatch, key.span, message, help);
     }
-    for value in values.iter().filter(|value| name == "status" && is_range(&value.value)) {
+    for value in values
+        .iter()
+        .filter_map(Comparison::plain)
+        .filter(|value| name == "status" && is_range(&value.value))
+    {
         let message = format!("`{}` is compared as it is written", value.value);
         let help = "write a list, in which `*` stands for any text: [\"401\", \"5*\"]";
         errors.warn(ErrorCode::NoMatch, value.span, message, help);
@@ -33,16 +38,25 @@ pub(super) fn check_condition(key: &Text, values: &[Text], errors: &mut Errors) 
 /// Warns of an HTTP status in the `on` of a limit. A check comes before the response, so it has no
 /// status.
 pub(super) fn check_on(on: &[MatchText], errors: &mut Errors) {
-    let is_failure = |value: &Text| value.value.starts_with(['4', '5']);
     for entry in on {
         let MatchText::All(all) = entry else { continue };
         for (key, values) in all {
-            if key.value == "status" && values.iter().any(is_failure) {
+            if key.value == "status" && values.iter().any(|value| names_status(value, &['4', '5']))
+            {
                 let message = "a check does not know the status of the answer";
                 let help = "to count only failures, write `charge = { status = \"401\" }`";
                 errors.warn(ErrorCode::NoMatch, key.span, message, help);
             }
         }
+    }
+}
+
+/// Whether a value is for statuses that begin with one of these digits.
+fn names_status(value: &Comparison, digits: &[char]) -> bool {
+    match &value.form {
+        ComparisonForm::Text => value.text.value.starts_with(digits),
+        ComparisonForm::Range(range) => range.min.to_string().starts_with(digits),
+        ComparisonForm::Regex(regex) => regex.value.trim_start_matches('^').starts_with(digits),
     }
 }
 
@@ -86,7 +100,7 @@ pub(crate) fn check_template(text: &Text, errors: &mut Errors) {
 }
 
 /// Whether a value is meant as several statuses: `4xx`, `>=400`, `400-499` or `401,403`.
-fn is_range(value: &str) -> bool {
+pub(super) fn is_range(value: &str) -> bool {
     value.starts_with(|c: char| c.is_ascii_digit() || c == '<' || c == '>')
         && !value.chars().all(|c| c.is_ascii_digit() || c == '*')
 }
@@ -188,8 +202,8 @@ pub(super) fn check_kept_names(api: &ApiText, errors: &mut Errors) {
 
 /// Whether reports charge a limit that has a block, or that counts statuses from 400 to 499.
 fn is_reported_lockout(limit: &LimitText) -> bool {
-    let is_failure = |(key, values): &(Text, Vec<Text>)| {
-        key.value == "status" && values.iter().any(|status| status.value.starts_with('4'))
+    let is_failure = |(key, values): &(Text, Vec<Comparison>)| {
+        key.value == "status" && values.iter().any(|status| names_status(status, &['4']))
     };
     let mut entries = limit.reports.iter().flatten();
     limit.charge == ChargeOn::Report
@@ -211,6 +225,7 @@ fn admits_one_at_a_time(guard: &LimitText, lockout: &LimitText) -> bool {
     guard.kind == Kind::Concurrent
         && guard.mode == Mode::Enforce
         && guard.meter.is_none()
+        && guard.scale.is_none()
         && guard.quotas.leaves().into_iter().all(is_one)
         && guard.per.iter().all(|part| lockout.per.iter().any(|own| own.value == part.value))
         && is_within(&guard.except, &lockout.except)
@@ -221,8 +236,10 @@ fn admits_one_at_a_time(guard: &LimitText, lockout: &LimitText) -> bool {
 
 /// Whether it is plain to see that `wider` matches all that `narrower` does.
 fn covers(wider: &MatchText, narrower: &MatchText) -> bool {
-    let words = |all: &[(Text, Vec<Text>)]| -> Vec<Vec<String>> {
-        let texts = all.iter().map(|(key, values)| core::iter::once(key).chain(values));
+    let words = |all: &[(Text, Vec<Comparison>)]| -> Vec<Vec<String>> {
+        let texts = all.iter().map(|(key, values)| {
+            core::iter::once(key).chain(values.iter().map(|value| &value.text))
+        });
         texts.map(|texts| texts.map(|text| text.value.clone()).collect()).collect()
     };
     match (wider, narrower) {

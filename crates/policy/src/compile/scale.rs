@@ -1,0 +1,51 @@
+//! Compiles the `scale` of a limit.
+
+use tollkeeper_engine::quota::{Kind, UNITS_MAX};
+
+use crate::runtime::scale::{Scale, multiplied};
+use crate::text::attribute::BUILT_IN;
+use crate::text::code::ErrorCode;
+use crate::text::document::LimitText;
+use crate::text::quota::QuotaText;
+use crate::text::scale::ScaleText;
+
+use super::values::{KeyForm, ResolvedTree};
+use super::{Compiler, TIER};
+
+impl Compiler<'_> {
+    pub(super) fn read_scale(&mut self, text: &LimitText) -> Option<Scale> {
+        let &ScaleText { ref by, default, max } = text.scale.as_ref()?;
+        if text.kind == Kind::Prepaid {
+            self.errors.push(
+                ErrorCode::Misplaced,
+                by.span,
+                "a prepaid limit has no quota to scale",
+            );
+        }
+        if by.value == TIER || BUILT_IN.contains(&&*by.value) {
+            let message = format!("`{}` is not a number", by.value);
+            self.errors.push(ErrorCode::ReservedName, by.span, message);
+        }
+
+        let is_too_large = text.quotas.leaves().into_iter().any(|leaf| {
+            let QuotaText::Windows(windows) = leaf else { return false };
+            windows.iter().any(|window| multiplied(window.quota, max).is_none())
+        });
+        if is_too_large {
+            let message = format!("{max} times the quota is more than {UNITS_MAX} units");
+            self.errors.push_with_help(ErrorCode::Range, by.span, message, "lower `max`");
+        }
+
+        Some(Scale { slot: self.attribute(&by.value), default, max })
+    }
+}
+
+impl<T> ResolvedTree<T> {
+    /// Puts quotas below a table by the attribute of their scale, which has only `*`. So whatever asks
+    /// what a quota depends on finds that attribute, and no way to a charge takes the quota as fixed.
+    pub(super) fn depending_on(self, scale: Option<Scale>) -> Self {
+        let Some(Scale { slot: attribute, .. }) = scale else { return self };
+        let other = Some(Box::new(self));
+        Self::Attribute { attribute, keys: KeyForm::Text, entries: Vec::new(), other }
+    }
+}

@@ -1,0 +1,286 @@
+//! Tests parameters in segments, ranges, expressions, headers and quotas from attributes, and the
+//! warnings of what only looks like a pattern.
+
+use proptest::prelude::*;
+use tollkeeper_engine::charge::Charge;
+
+use super::testing::{SEED, compile_text};
+use super::*;
+
+fn text_of(api: &str) -> String {
+    format!("schema = 1\n[api.a]\n{api}\n")
+}
+
+fn limit_on(on: &str) -> String {
+    format!("limit.l = {{ on = {on}, fixed = '9/day' }}")
+}
+
+/// All errors of an API, or else its warnings.
+fn findings(api: &str) -> Result<String, String> {
+    match Policy::compile(&[Source { name: "p", text: &text_of(api) }], &SEED) {
+        Ok(policy) => Ok(policy.warnings().iter().map(ToString::to_string).collect()),
+        Err(errors) => Err(errors.to_string()),
+    }
+}
+
+/// The charges of a request for `path`, with the attribute `n` if there is a value.
+fn charges(api: &str, path: &str, value: Option<&str>) -> Result<Vec<Charge>, String> {
+    let policy = compile_text(&text_of(api));
+    let handle = policy.handle_of("a", None).unwrap();
+    let values = handle.slots().iter().map(|slot| match &*slot.name {
+        "method" => Some("GET"),
+        "path" => Some(path),
+        "n" => value,
+        _ => None,
+    });
+    let values: Vec<_> = values.map(|value| value.map(str::as_bytes)).collect();
+
+    let mut charges = Vec::new();
+    let resolved = handle.with_attributes(&Request { values: &values, costs: &[] }, |request| {
+        let scratch = &mut Scratch::default();
+        handle.resolve(request, &Context::default(), scratch, &mut charges, &mut Vec::new())
+    });
+    resolved.map(|_| charges).map_err(|error| error.describe(handle).to_string())
+}
+
+fn applies(on: &str, path: &str, value: &str) -> bool {
+    !charges(&limit_on(on), path, Some(value)).unwrap().is_empty()
+}
+
+#[test]
+fn every_recipe_passes_its_test() {
+    let page = include_str!("../../../docs/guides/numbers.md");
+    let recipes: Vec<_> = page.split("```toml\n").skip(1).collect();
+    assert_eq!(recipes.len(), 4);
+    for recipe in recipes {
+        let policy = compile_text(recipe.split_once("```").unwrap().0);
+        let report = policy.run_tests();
+        assert!(report.failed() == 0 && report.passed() > 0, "{}", render_report(&report));
+        assert!(policy.warnings().is_empty(), "{:?}", policy.warnings());
+    }
+}
+
+#[test]
+fn each_form_needs_language_8() {
+    for api in [
+        "class.c = ['/a/{id}']",
+        "deny = [{ when = { route = '/a/{id}.json' } }]",
+        "deny = [{ when = { n.max = 5 } }]",
+        "deny = [{ when = { n.regex = 'a' } }]",
+        "limit.l.fixed.route = { '/v{n}' = '1/s' }",
+        "limit.l.fixed.range.n = { '5' = '1/s', '*' = '2/s' }",
+        "limit.l = { fixed = '1/s', scale = { by = 'n', default = 1, max = 2 } }",
+        "attribute.n.header = 'X-N'",
+        "attribute.endpoint.ignore_case = false",
+        "subject.account = ['k']\n\
+         attribute.n = { claim = 'n', verified_by_gateway = true, account = true }",
+    ] {
+        let policy = compile_text(&text_of(&format!("{api}\nlimit.all.fixed = '1/s'")));
+        assert_eq!(policy.language(), 8, "{api}");
+    }
+}
+
+#[test]
+fn a_parameter_has_one_counter_whatever_stands_beside_it() {
+    let api = "limit.l = { per = [':id'], fixed.route = { '/users/:id' = '9/day', \
+               '/users/{id}.{format}' = '9/day', '/v{version}/u-{id}.json' = '9/day' } }";
+    let key = |path| charges(api, path, None).unwrap()[0].key;
+    for path in ["/users/20.json", "/users/20.tar.gz", "/users/20%2Exml", "/V2/U-20.JSON"] {
+        assert_eq!(key(path), key("/users/20"), "{path}");
+    }
+    assert_ne!(key("/users/21.json"), key("/users/20"));
+    assert_eq!(charges(api, "/v2/u-.json", None), Ok(Vec::new()));
+}
+
+#[test]
+fn spellings_of_an_endpoint_share_the_counter_of_the_one_in_lower_case() {
+    let old = "limit.l = { per = ['endpoint'], fixed = '9/day' }";
+    let new = &format!("{old}\nattribute.endpoint.ignore_case = true");
+    let key = |api, path| charges(api, path, None).unwrap()[0].key;
+    assert_eq!(key(new, "/Caf%c3%a9S/7"), key(old, "/caf%C3%A9s/8"));
+    assert_ne!(key(old, "/Search"), key(old, "/search"));
+
+    assert!(findings(old).unwrap().contains("attribute.endpoint.ignore_case = true"));
+    assert_eq!(findings(new), Ok(String::new()));
+    assert_eq!(findings(&new.replace("true", "false")), Ok(String::new()));
+}
+
+#[test]
+fn an_expression_matches_any_part_of_a_value() {
+    for (regex, value, is_found) in [
+        ("bot|crawler", "a crawler/2", true),
+        ("bot", "Bot", false),
+        ("(?i)\\bbot\\b", "é BOT", true),
+        ("^a.*z$", "a\né z", true),
+        ("^a$", "a\n", false),
+        ("café", "un café", true),
+        ("^(a+)+$", &format!("{}b", "a".repeat(50_000)), false),
+    ] {
+        assert_eq!(applies(&format!("{{ n.regex = '{regex}' }}"), "/", value), is_found, "{regex}");
+    }
+    assert!(applies("{ path.regex = '^/a/\\d+$' }", "/b/..//a/%37/?q", ""));
+
+    let api = format!("attribute.n.ignore_case = true\n{}", limit_on("{ n.regex = '^Bot' }"));
+    assert_eq!(charges(&api, "/", Some("BOT")).unwrap().len(), 1);
+}
+
+#[test]
+fn a_malformed_number_is_refused_only_where_it_matters() {
+    let table = "limit.l = { on = '/a', fixed = '9/day', cost.range.n = { '5..' = 2, '*' = 0 } }";
+    let rule = "deny = [{ when = { route = '/a', n.min = 5 } }]\nlimit.l.fixed = '9/day'";
+    let scale = "limit.l = { on = '/a', cap = 1, scale = { by = 'n', default = 1, max = 9 } }";
+    for api in [&limit_on("{ route = '/a', n.min = 5 }"), table, rule, scale] {
+        for value in ["+7", "7x", " 7", "-1", "7.0", "7e0", "0x7", "٧", "5..", "(ambiguous value)"]
+        {
+            let error = charges(api, "/a", Some(value)).unwrap_err();
+            assert!(error.contains("`n` must be a whole number"), "{api}: {error}");
+            assert!(charges(api, "/b", Some(value)).is_ok(), "{api}");
+        }
+        assert_eq!(charges(api, "/a", Some("")), charges(api, "/a", None));
+    }
+
+    assert!(applies("{ n = [{ min = 5 }, 'last'] }", "/", "last"));
+    assert!(!applies("{ n.min = 5 }, except = { n = 'first' }", "/", "first"));
+    assert!(applies("{ n.min = 5 }", "/", &"9".repeat(40)));
+}
+
+#[test]
+fn a_text_that_looks_like_a_pattern_gets_the_right_form() {
+    for (on, form) in [
+        ("{ path = '/api/.*' }", "path = \"/api/*\""),
+        ("{ path = '/api/v1.*' }", "path = \"/api/v1*\""),
+        ("{ path = '/api/.+' }", "regex = '^(?:/api/.+)$'"),
+        ("{ path = '/api/(.*)' }", "regex = '^(?:/api/(.*))$'"),
+        ("{ path = '/login$' }", "regex = '^(?:/login)$'"),
+        ("{ path = '/a,/b' }", "[\"/a\", \"/b\"]"),
+        ("{ path = '/v:version/a' }", "route = \"/v{version}/a\""),
+        ("'/v:n/users'", "\"/v{n}/users\""),
+        ("'/report.:ext'", "\"/report.{ext}\""),
+        ("'POST /login(.:format)'", "[\"POST /login\", \"POST /login.{format}\"]"),
+        ("'POST /login$'", "`POST /login`"),
+        ("'/users/+/posts'", "/users/:name/posts"),
+        ("'/api/...'", "/api/*"),
+        ("{ n = 'bot|crawler' }", "[\"bot\", \"crawler\"]"),
+        ("{ n = 'DE, FR' }", "[\"DE\", \"FR\"]"),
+        ("{ n = 'gpt-{4,5}' }", "[\"gpt-4\", \"gpt-5\"]"),
+        ("{ n = '.*bot.*' }", "\"*bot*\""),
+        ("{ n = '%bot%' }", "\"*bot*\""),
+        ("{ n = '~*bot' }", "regex = '(?i)bot'"),
+        ("{ n = '/bot/i' }", "regex = '(?i)bot'"),
+        ("{ n = 'v[0-9]' }", "regex = '^(?:v[0-9])$'"),
+        ("{ n = 'gpt-?' }", "regex = '^gpt-.$'"),
+        ("{ n = '>500' }", "{ min = 501 }"),
+        ("{ n = '<= 9' }", "{ max = 9 }"),
+        ("{ n = '500+' }", "{ min = 500 }"),
+        ("{ n = '1-100' }", "{ min = 1, max = 100 }"),
+        ("{ n = '${TOKEN}' }", "no variables"),
+        ("'*', cost.attr.n = { '1..9' = 2, '*' = 1 }", ".range.n = { \"1..9\""),
+        ("{ n.regex = '/bot/i' }", "leave out the slashes"),
+        ("{ n.regex = 'bot|' }", "every value"),
+        ("{ path.regex = '^api' }", "begins with `/`"),
+        ("{ path.regex = '/a\\?b' }", "no query"),
+    ] {
+        let warnings = findings(&limit_on(on)).unwrap();
+        assert!(warnings.contains(form), "{on}: {warnings}");
+    }
+}
+
+#[test]
+fn usual_values_get_no_warning() {
+    for on in [
+        "['/v1/models:predict', '/v1/models/{model}:countTokens', '/$batch', '/Products(1)', '/c++']",
+        "['POST /images', { path = '/images.*' }]",
+        "{ ip = '10.0.*', host = 'api.*' }",
+        "{ n = ['gpt-4.*', '*.shop.*', '2024-05', '2024-05-03', 'auth0|5f7c8ec7c33c', '7', '-1', ''] }",
+        "{ n = ['dependabot[bot]', '*(KHTML, like Gecko)*', 'application/ld+json', '100%', '?1'] }",
+        "{ path.regex = '^/$' }",
+    ] {
+        assert_eq!(findings(&limit_on(on)), Ok(String::new()), "{on}");
+    }
+}
+
+#[test]
+fn a_wrong_form_is_refused_with_its_reason() {
+    let long = format!("{{ n.regex = '{}' }}", "a".repeat(maxima::REGEX_BYTES_MAX + 1));
+    for (on, reason) in [
+        ("'/users/:id.json'", "`{id}.json`"),
+        ("'/a/{b}{c}'", "matches no request"),
+        ("'/a/{b}.json/'", "`/a/{b}.json`"),
+        ("'/(a|b)'", "regex = '^/(a|b)$'"),
+        ("['/{a}.json', '/v{b}']", "/vx.json"),
+        ("{ n.regex = '(?!a)' }", "look-around"),
+        ("{ n.regex = '(a{999}){999}' }", "once it is compiled"),
+        (&long, "1024"),
+        ("{ route.regex = 'a' }", "`path`"),
+        ("{ n = { min = 9, max = 1 } }", "9"),
+        ("{ n.gt = 5 }", "write `min`"),
+        ("{ n = {} }", "either"),
+        ("'*', cost.range.n = { '1..5' = 1, '5..' = 2, '*' = 1 }", "both have 5"),
+        ("'*', cost.range.n = { '1-5' = 1, '*' = 1 }", "\"1..5\""),
+        ("'*', scale = { by = 'n', default = 1 }", "needs `by`, `default` and `max`"),
+        ("'*', scale = { by = 'n', default = 1, max = 9000000000000000 }", "lower `max`"),
+        ("'*', scale = { by = 'n', default = 1, max = 9 }, answer = 'memory'", "it has `scale`"),
+    ] {
+        let errors = findings(&limit_on(on)).unwrap_err();
+        assert!(errors.contains(reason), "{on}: {errors}");
+    }
+}
+
+#[test]
+fn only_a_verified_header_gives_a_tier_an_account_or_a_quota() {
+    let scaled = "limit.l = { fixed = '1/s', scale = { by = 'n', default = 1, max = 9 } }";
+    for (name, rest) in [
+        ("tier", "tiers = ['a']\nlimit.l.fixed.tier.a = '1/s'"),
+        ("account", "limit.l = { per = ['account'], fixed = '1/s' }"),
+        ("n", "limit.l.fixed.attr.n = { a = '9/s', '*' = '1/s' }"),
+        ("n", "limit.l = { calendar = '9/day', tz = 'attr.n' }"),
+        ("n", scaled),
+    ] {
+        let api = format!("{rest}\nattribute.{name}.header = 'X-N'");
+        assert!(findings(&api).unwrap_err().contains("choose their own"), "{api}");
+        let verified = format!("{api}\nattribute.{name}.verified_by_gateway = true");
+        assert_eq!(findings(&verified), Ok(String::new()));
+    }
+
+    let address = "attribute.ip = { header = 'X-Real-Ip', verified_by_gateway = true }";
+    assert!(findings(address).unwrap_err().contains("--http-trusted"));
+    let query = format!("{scaled}\nattribute.n.query = 'n'");
+    assert!(findings(&query).unwrap_err().contains("choose their own"));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(128))]
+
+    #[test]
+    fn conditions_and_tables_find_the_range_of_a_number(
+        ends in prop::collection::btree_set(0..30_u64, 2..9), number in 0..32_u64, width in 1..4_usize,
+    ) {
+        let ends = Vec::from_iter(ends);
+        let ranges = ends.as_chunks::<2>().0;
+        let expected = ranges.iter().position(|[min, max]| (*min..=*max).contains(&number));
+        let value = format!("{number:0width$}");
+
+        let list: Vec<_> = ranges.iter().map(|[min, max]| format!("{{ min = {min}, max = {max} }}")).collect();
+        prop_assert_eq!(applies(&format!("{{ n = [{}] }}", list.join(", ")), "/", &value), expected.is_some());
+
+        let entries = ranges.iter().zip(2..).map(|([min, max], cost)| format!("'{min}..{max}' = {cost}"));
+        let table = format!("'*', cost.range.n = {{ {}, '*' = 1 }}", Vec::from_iter(entries).join(", "));
+        let cost = charges(&limit_on(&table), "/", Some(&value)).unwrap()[0].cost;
+        prop_assert_eq!(cost, expected.map_or(1, |index| index as u64 + 2));
+    }
+
+    #[test]
+    fn a_scaled_quota_equals_the_one_that_is_written_out(
+        kind in prop::sample::select(vec![
+            "bucket = 'A/7min burst B'", "sliding = 'A/min', block = '1h'", "fixed = 'A/s, B/min, unlimited/day'",
+            "calendar = 'A/day, B/month'", "concurrent = A, lease = '1s'", "level = A", "cap = A",
+        ]),
+        units in 1..5000_u64, sent in prop::option::of(1..150_u64),
+    ) {
+        let quota = |units: u64| kind.replace('A', &units.to_string()).replace('B', &(3 * units).to_string());
+        let scaled = format!("limit.l = {{ {}, scale = {{ by = 'n', default = 7, max = 100 }} }}", quota(units));
+        let written = format!("limit.l = {{ {} }}", quota(units * sent.unwrap_or(7).min(100)));
+        let value = sent.map(|sent| sent.to_string());
+        prop_assert_eq!(charges(&scaled, "/", value.as_deref()).unwrap(), charges(&written, "/", None).unwrap());
+    }
+}

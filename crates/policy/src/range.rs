@@ -1,0 +1,69 @@
+//! Whole numbers in the values of attributes, and ranges of them.
+
+use core::fmt;
+
+/// The numbers from `min` to `max`. Both belong to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct NumberRange {
+    pub(crate) min: u64,
+    pub(crate) max: u64,
+}
+
+impl NumberRange {
+    /// Reads the key of a table: `1..100`, `501..`, `..100` or `7`. `None` also if it has no number.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (min, max) = text.split_once("..").unwrap_or((text, text));
+        if min.is_empty() && max.is_empty() {
+            return None;
+        }
+
+        let min = if min.is_empty() { 0 } else { whole_number(min.as_bytes())? };
+        let max = if max.is_empty() { u64::MAX } else { whole_number(max.as_bytes())? };
+        (min <= max).then_some(Self { min, max })
+    }
+
+    /// Whether a value is a number in the range.
+    #[inline(never)]
+    pub(crate) fn holds(self, value: &[u8]) -> bool {
+        whole_number(value).is_some_and(|number| self.has(number))
+    }
+
+    pub(crate) fn has(self, number: u64) -> bool {
+        (self.min..=self.max).contains(&number)
+    }
+
+    /// The range as the key of a table.
+    pub(crate) fn as_key(self) -> String {
+        match self {
+            Self { min, max: u64::MAX } => format!("{min}.."),
+            Self { min, max } => format!("{min}..{max}"),
+        }
+    }
+}
+
+/// Writes the range as a condition has it.
+impl fmt::Display for NumberRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self { min, max: u64::MAX } => write!(f, "{{ min = {min} }}"),
+            Self { min: 0, max } => write!(f, "{{ max = {max} }}"),
+            Self { min, max } => write!(f, "{{ min = {min}, max = {max} }}"),
+        }
+    }
+}
+
+/// Reads decimal digits, and nothing else. A number that is too large counts as the largest.
+pub(crate) fn whole_number(value: &[u8]) -> Option<u64> {
+    let mut number = 0_u64;
+    for byte in value {
+        let digit = char::from(*byte).to_digit(10)?;
+        number = number.saturating_mul(10).saturating_add(digit.into());
+    }
+    (!value.is_empty()).then_some(number)
+}
+
+/// Whether a value is neither empty nor a [`whole_number`]. Many servers still read a number from
+/// `+501`, `501x` or `5e3`, so no range can say whether it has such a value.
+pub(crate) fn is_malformed_number(value: &[u8]) -> bool {
+    !value.iter().all(u8::is_ascii_digit)
+}

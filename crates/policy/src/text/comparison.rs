@@ -1,0 +1,99 @@
+//! Reads what a condition compares an attribute with: a text, a range or a regular expression.
+
+use tollkeeper_engine::quota::UNITS_MAX;
+
+use crate::maxima::REGEX_BYTES_MAX;
+use crate::range::NumberRange;
+
+use super::code::ErrorCode;
+use super::error::Errors;
+use super::keys::{Hints, Keys, integer, text, too_many};
+use super::tree::{Text, TomlNode, TomlTable, TomlValue};
+
+const HELP: &str = "write a text, `{ regex = 'a|b' }`, or a range such as `{ min = 1, max = 100 }`";
+
+const HINTS: Hints = Hints {
+    words: &[
+        ("gt gte ge above over from greater_than", "write `min`, which belongs to the range"),
+        ("lt lte le below under to less_than", "write `max`, which belongs to the range"),
+        ("re regexp pattern match matches", "write `regex = 'a|b'`"),
+        ("prefix suffix contains exact", "write a text, in which `*` stands for any text"),
+        ("not", "`except` and `unless` say what to leave out"),
+    ],
+    others: Some(HELP),
+};
+
+/// One value of a condition.
+#[derive(Debug)]
+pub(crate) struct Comparison {
+    /// The text itself, or else the range or the expression as a policy would write it.
+    pub(crate) text: Text,
+    pub(crate) form: ComparisonForm,
+}
+
+#[derive(Debug)]
+pub(crate) enum ComparisonForm {
+    Text,
+    Range(NumberRange),
+    Regex(Text),
+}
+
+impl Comparison {
+    /// Its text, unless it is a range or an expression.
+    pub(crate) fn plain(&self) -> Option<&Text> {
+        matches!(self.form, ComparisonForm::Text).then_some(&self.text)
+    }
+}
+
+/// Reads one value for the key of a condition.
+pub(super) fn comparison(key: &str, node: &TomlNode, errors: &mut Errors) -> Option<Comparison> {
+    let TomlValue::Table(table) = &node.value else {
+        return Some(Comparison { text: text(node, errors)?.clone(), form: ComparisonForm::Text });
+    };
+    errors.need_language(8);
+
+    let found = of_table(node, table, errors)?;
+    let (what, help) = match (&found.form, key) {
+        (ComparisonForm::Range(_), "method" | "path" | "ip" | "route") => {
+            ("a range", "it is no number")
+        }
+        (_, "route") => ("an expression", "write `path` in its place"),
+        (_, "class" | "tier" | "limit") => ("a range or an expression", "write a list of names"),
+        _ => return Some(found),
+    };
+    let message = format!("`{key}` cannot be compared with {what}");
+    errors.push_with_help(ErrorCode::NoMatch, node.span, message, help);
+    None
+}
+
+fn of_table(node: &TomlNode, table: &TomlTable, errors: &mut Errors) -> Option<Comparison> {
+    let before = errors.len();
+    let mut keys = Keys::with_hints(table, HINTS);
+    let regex = keys.take("regex").and_then(|entry| text(&entry.node, errors));
+    let min = keys.take("min").and_then(|entry| integer(&entry.node, 0, UNITS_MAX, errors));
+    let least = min.unwrap_or(0);
+    let max = keys.take("max").and_then(|entry| integer(&entry.node, least, UNITS_MAX, errors));
+    keys.finish(errors);
+    if let Some(regex) = regex {
+        too_many("bytes", regex.value.len(), REGEX_BYTES_MAX, regex.span, errors);
+    }
+    if errors.len() > before {
+        return None;
+    }
+
+    let (written, form) = match (regex, min.or(max)) {
+        (Some(regex), None) => {
+            (format!("{{ regex = '{}' }}", regex.value), ComparisonForm::Regex(regex.clone()))
+        }
+        (None, Some(_)) => {
+            let range = NumberRange { min: least, max: max.unwrap_or(u64::MAX) };
+            (range.to_string(), ComparisonForm::Range(range))
+        }
+        _ => {
+            let message = "this needs either an expression or a range";
+            errors.push_with_help(ErrorCode::NoMatch, node.span, message, HELP);
+            return None;
+        }
+    };
+    Some(Comparison { text: Text::made(written, node.span), form })
+}

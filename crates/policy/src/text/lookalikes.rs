@@ -1,0 +1,303 @@
+//! Warns of texts that other routers and limiters would read as patterns, and shows our form.
+//!
+//! They are no errors, because a request can have such a text, and a stored policy must still load.
+
+use std::collections::BTreeSet;
+
+use crate::range::{NumberRange, whole_number};
+use crate::segment::is_parameter_name;
+
+use super::code::ErrorCode;
+use super::error::Errors;
+use super::tree::Text;
+
+/// How other programs say that an expression follows, each with the flags that it implies.
+const REGEX_PREFIXES: [(&str, &str); 6] =
+    [("~*", "(?i)"), ("~", ""), ("=~", ""), ("re:", ""), ("regex:", ""), ("regexp:", "")];
+
+/// Parts of expressions that plain values hardly ever have.
+const REGEX_PARTS: [&str; 13] =
+    [".+", "(?", ")?", "]+", "]*", "]{", "\\d", "\\w", "\\s", "\\b", "\\.", "\\/", "[^"];
+
+/// Ends of names that mean a parameter. After a colon, others are verbs, as in `/models:predict`.
+const PARAMETER_WORDS: [&str; 6] = ["id", "version", "format", "name", "slug", "number"];
+
+/// An id such as `auth0|5f7c8ec7` ends with at least this many bytes.
+const ID_BYTES_MIN: usize = 8;
+
+/// What the author of a text has probably meant.
+enum Meant {
+    Range(NumberRange),
+    List(Vec<String>),
+    Glob(String),
+    Regex(String),
+    /// The value of a variable.
+    Variable,
+}
+
+/// Warns of a value of a condition. `siblings` are the texts of the whole match.
+pub(super) fn check_value(key: &str, value: &Text, siblings: &BTreeSet<&str>, errors: &mut Errors) {
+    // Beside `/images`, the text `/images.*` is for its suffixes.
+    if value.value.strip_suffix(".*").is_some_and(|stem| siblings.contains(stem)) {
+        return;
+    }
+    if key == "path" && check_segments(value, "route = ", errors) {
+        return;
+    }
+
+    let help = match meant(key, &value.value) {
+        None => return,
+        Some(Meant::Range(range)) => format!("write `{key} = {range}`"),
+        Some(Meant::List(values)) => format!("write a list: `{key} = {values:?}`"),
+        Some(Meant::Glob(glob)) => format!(
+            "`*` alone stands for any text: `{key} = {glob:?}`; an expression is written as \
+             `{key} = {{ regex = '…' }}`"
+        ),
+        Some(Meant::Regex(regex)) => format!("write `{key} = {{ regex = '{regex}' }}`"),
+        Some(Meant::Variable) => "a policy has no variables: write the value itself".to_owned(),
+    };
+    warn(value, help, errors);
+}
+
+/// Warns of a key of a table by an attribute.
+pub(crate) fn check_key(attribute: &str, key: &Text, errors: &mut Errors) {
+    let help = match meant(attribute, &key.value) {
+        None => return,
+        Some(Meant::Range(range)) => {
+            format!("write `.range.{attribute} = {{ \"{}\" = …, \"*\" = … }}`", range.as_key())
+        }
+        Some(_) => {
+            "give each value an entry; `*` at the end of a key stands for any text".to_owned()
+        }
+    };
+    warn(key, help, errors);
+}
+
+/// Warns of a route that is valid.
+pub(super) fn check_route(route: &Text, errors: &mut Errors) {
+    if check_segments(route, "", errors) {
+        return;
+    }
+
+    let path = route.value.rsplit(' ').next().unwrap_or_default();
+    let help = if let Some(exact) = route.value.strip_suffix('$') {
+        format!("a route always matches the whole path: `{exact}`")
+    } else if path.contains(".+") {
+        format!("write `*` for the rest of a path, or `{{ path = {{ regex = '^{path}$' }} }}`")
+    } else {
+        return;
+    };
+    warn(route, help, errors);
+}
+
+/// Warns of an expression that is valid, but misses what it seems to be for.
+pub(crate) fn check_regex(key: &str, regex: &Text, errors: &mut Errors) {
+    let source = regex.value.as_str();
+    let start = source.strip_prefix('^').unwrap_or_default();
+    let help = match key {
+        "path"
+            if source.contains("\\?") && !source.contains("(\\?") && !source.contains("|\\?") =>
+        {
+            "`path` has no query: declare `attribute.NAME = { query = \"…\" }`"
+        }
+        "path" if start.starts_with(char::is_alphanumeric) => {
+            "`path` begins with `/`, and has neither method nor host"
+        }
+        "path" if source.ends_with("/$") && !source.ends_with("^/$") => "`path` has no final `/`",
+        "path" if !source.is_ascii() => "`path` has other bytes than ASCII as escapes: `%C3%A9`",
+        "path" if !source.starts_with("/^") => return,
+        _ if between_slashes(source).is_some() => "leave out the slashes; `(?i)` ignores case",
+        _ if source.contains('\u{8}') => "write it in single quotes, so that `\\b` stays as it is",
+        _ => return,
+    };
+    errors.warn(ErrorCode::NoMatch, regex.span, "the expression may never match", help);
+}
+
+fn warn(text: &Text, help: String, errors: &mut Errors) {
+    let apart = if text.value.contains('*') { ", apart from `*`" } else { "" };
+    let message = format!("`{}` is compared as it is written{apart}", text.value);
+    errors.warn(ErrorCode::NoMatch, text.span, message, help);
+}
+
+/// Warns of optional parts and of parameters in a path, and returns whether it has. `lead` is what
+/// stands before a route in its place.
+fn check_segments(path: &Text, lead: &str, errors: &mut Errors) -> bool {
+    let text = path.value.as_str();
+    let group =
+        text.split_once('(').and_then(|(before, rest)| Some((before, rest.split_once(')')?)));
+    let help = match group {
+        Some((before, (inner, after))) if is_optional_part(inner) => {
+            let whole = with_parameters(&format!("{before}{inner}{after}"));
+            format!("list both routes: `{lead}[\"{before}{after}\", \"{whole}\"]`")
+        }
+        _ if with_parameters(text) != text => {
+            format!("write `{lead}\"{}\"`", with_parameters(text))
+        }
+        _ => return false,
+    };
+    warn(path, help, errors);
+    true
+}
+
+/// Whether a text in parentheses is like Rails' `.:format`, and unlike OData's `Products(1)`.
+fn is_optional_part(inner: &str) -> bool {
+    inner.starts_with(['.', '/']) && !inner.contains(['*', '+'])
+}
+
+/// A path in which all that looks like a parameter or a wildcard has our form.
+fn with_parameters(path: &str) -> String {
+    let segments = path.split('/').map(|segment| match segment {
+        "+" | "(.+)" => ":name".to_owned(),
+        "..." => "*".to_owned(),
+        _ if segment.strip_prefix('$').is_some_and(|rest| number(rest).is_some()) => {
+            ":name".to_owned()
+        }
+        _ if has_inner_parameter(segment) => with_braces(segment),
+        _ => segment.to_owned(),
+    });
+    segments.collect::<Vec<_>>().join("/")
+}
+
+fn has_inner_parameter(segment: &str) -> bool {
+    let Some((before, rest)) = segment.split_once(':') else { return false };
+    let (name, _) = split_name(rest);
+    let is_named = PARAMETER_WORDS.iter().any(|word| name.rsplit('_').next() == Some(word))
+        || name.ends_with("Id");
+    let is_glued =
+        before.eq_ignore_ascii_case("v") || before.ends_with(['.', '-', '_', '@', '(', '~']);
+    !before.is_empty()
+        && !before.ends_with('}')
+        && is_parameter_name(name)
+        && (is_named || is_glued)
+}
+
+/// A segment with `{name}` for each `:name`.
+pub(super) fn with_braces(segment: &str) -> String {
+    let mut parts = segment.split(':');
+    let mut written = parts.next().unwrap_or_default().to_owned();
+    for (name, text) in parts.map(split_name) {
+        written.extend(["{", name, "}", text]);
+    }
+    written
+}
+
+fn split_name(text: &str) -> (&str, &str) {
+    let end = text.find(|char: char| !char.is_ascii_alphanumeric() && char != '_');
+    text.split_at(end.unwrap_or(text.len()))
+}
+
+fn meant(key: &str, text: &str) -> Option<Meant> {
+    if text.starts_with("${") || text.starts_with("{{") {
+        return Some(Meant::Variable);
+    }
+    meant_range(text)
+        .map(Meant::Range)
+        .or_else(|| meant_regex(key, text).map(Meant::Regex))
+        .or_else(|| meant_glob(key, text).map(Meant::Glob))
+        .or_else(|| meant_list(key, text).map(Meant::List))
+}
+
+/// The range that `>500`, `<=9`, `500+`, `1-100`, `1..100` or `5xx` stands for.
+pub(crate) fn meant_range(text: &str) -> Option<NumberRange> {
+    let text = text.replace(' ', "").replace("..=", "..").replace("...", "..");
+    let (min, max) = if let Some(rest) = text.strip_prefix(">=").or_else(|| text.strip_suffix('+'))
+    {
+        (number(rest)?, u64::MAX)
+    } else if let Some(rest) = text.strip_prefix('>') {
+        (number(rest)?.checked_add(1)?, u64::MAX)
+    } else if let Some(rest) = text.strip_prefix("<=") {
+        (0, number(rest)?)
+    } else if let Some(rest) = text.strip_prefix('<') {
+        (0, number(rest)?.checked_sub(1)?)
+    } else if let Some(hundreds) = text.to_ascii_lowercase().strip_suffix("xx") {
+        let min = number(hundreds).filter(|hundreds| *hundreds < 10)? * 100;
+        (min, min + 99)
+    } else if let Some((min, max)) = text.split_once('-') {
+        (number(min)?, if max.is_empty() { u64::MAX } else { number(max)? })
+    } else {
+        return NumberRange::parse(&text).filter(|_| text.contains(".."));
+    };
+    (min < max).then_some(NumberRange { min, max })
+}
+
+/// With a leading zero, it is rather a part of a date or an id.
+fn number(text: &str) -> Option<u64> {
+    whole_number(text.as_bytes()).filter(|_| text == "0" || !text.starts_with('0'))
+}
+
+fn meant_regex(key: &str, text: &str) -> Option<String> {
+    for (prefix, flags) in REGEX_PREFIXES {
+        if let Some(rest) = text.strip_prefix(prefix) {
+            return Some(format!("{flags}{}", rest.trim_start()));
+        }
+    }
+    if let Some(regex) = between_slashes(text).filter(|_| key != "path") {
+        return Some(regex);
+    }
+
+    let is_regex = text.ends_with('$') && text.len() > 1
+        || REGEX_PARTS.iter().any(|part| text.contains(part))
+        || text.contains('(') && (text.contains('|') || text.contains(".*"))
+        || text.contains('|') && text.contains(".*")
+        || has_class(text);
+    if is_regex {
+        return Some(format!("^(?:{})$", text.trim_end_matches('$')));
+    }
+
+    let has_joker = text.contains('?') && !text.contains('=') && !text.starts_with('?');
+    has_joker
+        .then(|| format!("^{}$", text.replace('.', "\\.").replace('?', ".").replace('*', ".*")))
+}
+
+/// Whether a text has something like `[0-9]` or `[Bb]`, and not only a word such as `[bot]`.
+fn has_class(text: &str) -> bool {
+    let mut classes = text.split('[').skip(1).filter_map(|rest| rest.split_once(']'));
+    classes.any(|(inner, _)| {
+        matches!(inner.as_bytes(), [_, _] | [_, b'-', _, ..])
+            || whole_number(inner.as_bytes()) > Some(9)
+    })
+}
+
+/// The expression in `/bot/` or `/bot/i`.
+fn between_slashes(text: &str) -> Option<String> {
+    match text.strip_prefix('/')?.rsplit_once('/')? {
+        ("", _) => None,
+        (inner, "") => Some(inner.to_owned()),
+        (inner, "i") => Some(format!("(?i){inner}")),
+        _ => None,
+    }
+}
+
+/// Our form of a text with `.*`, or with the `%` of SQL.
+fn meant_glob(key: &str, text: &str) -> Option<String> {
+    if text.ends_with('%') && text.contains(char::is_alphabetic) {
+        return Some(text.replace('%', "*"));
+    }
+
+    // The dot is meant in `10.0.*`, `*.shop.*` and the host `api.*`.
+    let (before, _) = text.split_once(".*")?;
+    let is_dotted_name = key.contains("host") || key.contains("domain") || key == "ip";
+    let is_version = key != "path" && before.ends_with(|char: char| char.is_ascii_digit());
+    let is_dot_meant = text.matches('*').count() > text.matches(".*").count()
+        || !before.is_empty() && (is_dotted_name || is_version);
+    (!is_dot_meant).then(|| text.replace(".*", "*"))
+}
+
+/// The values that `a|b`, `a,b`, `a or b` or `x{a,b}` lists.
+fn meant_list(key: &str, text: &str) -> Option<Vec<String>> {
+    let braces =
+        text.split_once('{').and_then(|(before, rest)| Some((before, rest.split_once('}')?)));
+    let (before, (list, after)) = braces.unwrap_or(("", (text.trim_matches(['[', ']']), "")));
+    let list = list.replace(" or ", ",").replace(" OR ", ",").replace("||", ",");
+    let values: Vec<&str> = list.split(['|', ',']).map(str::trim).collect();
+
+    let is_id = list.split_once('|').is_some_and(|(_, id)| {
+        id.len() >= ID_BYTES_MIN && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+    });
+    let are_plain = values.iter().all(|value| match key {
+        "path" => value.starts_with('/'),
+        _ => !value.is_empty() && !value.contains(['(', ')', '=', ';', '"']),
+    });
+    let whole = values.iter().map(|value| format!("{before}{value}{after}"));
+    (values.len() > 1 && are_plain && !is_id).then(|| whole.collect())
+}
