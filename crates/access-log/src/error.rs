@@ -26,6 +26,9 @@ pub enum LineError {
     /// It has an array of requests, its line end is missing, or syslog has written it in place of equal lines.
     #[error("it stands for several requests")]
     Several,
+    /// It is a collector's notice of lines that it has lost.
+    #[error("it says that lines were dropped, so requests may be missing")]
+    Dropped,
     /// No field is known as its time.
     #[error("it has no time; name the field with --field time=NAME")]
     NoTime,

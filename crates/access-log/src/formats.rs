@@ -3,7 +3,7 @@
 /// What has written a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gateway {
-    /// nginx, Apache or Kong. Their lines look alike.
+    /// nginx, Apache, Kong or APISIX. Their lines look alike.
     NginxOrApache,
     /// nginx, with a format that the user has named.
     Nginx,
@@ -31,6 +31,8 @@ pub(super) enum Syntax {
     Ltsv,
     /// `name=value`, with spaces between.
     Logfmt,
+    /// The same, after a time and a source. `heroku` reads those.
+    Heroku,
     /// Columns that a line with `#Fields:` names.
     W3c,
     Csv,
@@ -67,6 +69,14 @@ const PLAIN: Format = Format {
 
 /// Stands for the pattern that a user gives.
 pub(super) static GIVEN: Format = Format { name: "--log-format", gateway: Gateway::Nginx, ..PLAIN };
+
+/// The router writes a line when the response has ended. It appends its peer to `fwd`.
+pub(super) const HEROKU: Format = Format {
+    name: "Heroku's router",
+    syntax: Syntax::Heroku,
+    aliases: &[("time", "end"), ("fwd", "forwarded_for"), ("service", "duration_ms")],
+    ..PLAIN
+};
 
 /// Of two formats that fit a line equally well, the first is right.
 pub(super) static FORMATS: &[Format] = &[
@@ -123,6 +133,23 @@ pub(super) static FORMATS: &[Format] = &[
         gateway: Gateway::NginxOrApache,
         syntax: Syntax::Text(
             r#"$remote_addr $ident $remote_user [$time_local] "$request" $status $body_bytes_sent"#,
+        ),
+        ..PLAIN
+    },
+    // The three fields about upstreams may be lists with spaces, so `$_` takes them together.
+    Format {
+        name: "APISIX",
+        gateway: Gateway::NginxOrApache,
+        syntax: Syntax::Text(
+            r#"$remote_addr $ident $remote_user [$time_local] $vhost "$request" $status $body_bytes_sent $request_time "$http_referer" "$http_user_agent" $_ "$upstream_url""#,
+        ),
+        ..PLAIN
+    },
+    Format {
+        name: "APISIX without the upstream's URL",
+        gateway: Gateway::NginxOrApache,
+        syntax: Syntax::Text(
+            r#"$remote_addr $ident $remote_user [$time_local] $vhost "$request" $status $body_bytes_sent $request_time "$http_referer" "$http_user_agent""#,
         ),
         ..PLAIN
     },
@@ -410,6 +437,7 @@ pub(super) static FORMATS: &[Format] = &[
         ..PLAIN
     },
     Format { name: "logfmt", syntax: Syntax::Logfmt, ..PLAIN },
+    HEROKU,
     Format {
         name: "CloudFront's W3C format",
         syntax: Syntax::W3c,

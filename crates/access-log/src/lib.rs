@@ -10,7 +10,7 @@
 //! | `packing`, `lines`, `documents` | from bytes to lines |
 //! | `wrappers`, `prefix` | from such a line to the one that the server wrote |
 //! | `formats`, `recognize`, `messages` | which format it has |
-//! | `text`, `pattern`, `named`, `json`, `table`, `csv` | from a line to fields with names |
+//! | `text`, `pattern`, `named`, `heroku`, `json`, `table`, `csv` | from a line to fields with names |
 //! | `names`, `fields`, `values`, `time`, `zones`, `clients` | what the fields mean |
 //! | `sorted` | keeps the requests, and sorts them |
 //! | `survey`, `hint` | what to tell the user |
@@ -35,6 +35,7 @@ mod messages;
 mod recognize;
 
 mod csv;
+mod heroku;
 mod json;
 mod named;
 mod pattern;

@@ -34,6 +34,8 @@ const NOTICES: &[&str] = &[
     "forego ",
     "Info: running nginx-proxy",
     "Setting up DH Parameters",
+    // APISIX
+    "/usr/local/openresty*/apisix.lua ",
     // ingress-nginx
     "----------------",
     "NGINX Ingress controller",

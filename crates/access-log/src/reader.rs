@@ -7,6 +7,7 @@ use super::clients::find_client;
 use super::csv::ROW_LINES_MAX;
 use super::error::{LineError, ReadError};
 use super::formats::{Gateway, Syntax};
+use super::heroku::HerokuLine;
 use super::hint;
 use super::lines::Lines;
 use super::names::{IP, Names, PATH};
@@ -94,10 +95,13 @@ impl<'o> Reader<'o> {
 fn sample(lines: &mut Lines<'_>) -> Result<Vec<(u64, Vec<u8>)>, ReadError> {
     let mut sample = Vec::new();
     let mut bytes = 0;
-    while sample.len() < SAMPLE_LINES_MAX
+    let mut counted = 0;
+    while counted < SAMPLE_LINES_MAX
         && bytes < SAMPLE_BYTES_MAX
         && let Some((number, line)) = lines.next()?
     {
+        // On Heroku, a build or a stack trace may come before the first request.
+        counted += usize::from(HerokuLine::split(line).is_none_or(|line| line.is_of_router));
         bytes += line.len();
         sample.push((number, line.to_vec()));
     }

@@ -13,10 +13,11 @@ use tollkeeper_engine::cold_sort::ColdSort;
 
 use super::error::LineError;
 use super::fields::{Fields, Timing};
-use super::formats::{FORMATS, Format, GIVEN, Gateway, Syntax};
+use super::formats::{FORMATS, Format, GIVEN, Gateway, HEROKU, Syntax};
+use super::heroku::HerokuLine;
 use super::messages::{has_level_and_text, is_message};
 use super::named::NamedReader;
-use super::names::{HOST_BEFORE, IP, METHOD, Meaning, Names, PATH, STATUS};
+use super::names::{HOST_BEFORE, IP, METHOD, Meaning, MeaningCache, Names, PATH, STATUS};
 use super::options::Options;
 use super::prefix::{Cut, cut, cuts, ends_prefix, is_host};
 use super::table::{Row, Table};
@@ -83,6 +84,10 @@ pub(super) struct Recognizer<'n> {
     /// Whether most of them begin with two addresses, of which the first varies more.
     takes_first_address: bool,
     table: Option<Table>,
+    /// Whether the file has lines of Heroku's router. If not, those of an application are read like
+    /// any others.
+    has_router: bool,
+    router_meanings: MeaningCache,
 }
 
 impl<'n> Recognizer<'n> {
@@ -100,8 +105,11 @@ impl<'n> Recognizer<'n> {
             has_paths: false,
             takes_first_address: false,
             table: None,
+            has_router: false,
+            router_meanings: MeaningCache::default(),
         };
 
+        recognizer.has_router = sample.iter().any(|line| recognizer.is_of_router(line));
         recognizer.learn(sample);
         recognizer
     }
@@ -111,7 +119,9 @@ impl<'n> Recognizer<'n> {
         let mut first_addresses = Vec::new();
         let mut second_addresses = BTreeSet::new();
         for line in sample.iter().map(|line| line.trim_ascii()) {
-            let Ok(reading) = self.search(line) else { continue };
+            let Ok(reading) = self.read_heroku(line).unwrap_or_else(|| self.search(line)) else {
+                continue;
+            };
             self.has_paths |= self.fields.get(PATH).is_some();
             grades.push(reading.grade);
             if reading.follows_address && reading.format.gateway == Gateway::NginxOrApache {
@@ -151,6 +161,9 @@ impl<'n> Recognizer<'n> {
             return Ok(None);
         }
 
+        if let Some(reading) = self.read_heroku(text) {
+            return reading.map(Some);
+        }
         let row_error = match self.read_row(line) {
             Err(error) if !is_certain(error) => error,
             row => return row,
@@ -160,7 +173,10 @@ impl<'n> Recognizer<'n> {
             reading => return reading.map(Some),
         };
 
-        if self.read_header(line) {
+        if self.is_of_router(text) {
+            self.has_router = true;
+            self.read_heroku(text).transpose()
+        } else if self.read_header(line) {
             Ok(None)
         } else if is_message(text) {
             Err(LineError::Message)
@@ -169,6 +185,27 @@ impl<'n> Recognizer<'n> {
         } else {
             Err(error)
         }
+    }
+
+    fn is_of_router(&self, line: &[u8]) -> bool {
+        !self.is_given && HerokuLine::split(line).is_some_and(|line| line.is_of_router)
+    }
+
+    /// `None` unless the line is from Heroku, and the file has lines of its router.
+    fn read_heroku(&mut self, line: &[u8]) -> Option<Result<Reading, LineError>> {
+        if !self.has_router {
+            return None;
+        }
+        HerokuLine::split(line).map(|line| self.read_router(&line))
+    }
+
+    fn read_router(&mut self, line: &HerokuLine<'_>) -> Result<Reading, LineError> {
+        line.read(self.names, &mut self.router_meanings, &mut self.fields)?;
+        let timing = self.fields.finish(&HEROKU)?;
+        self.fields.check_request()?;
+
+        let grade = Grade { address: self.fields.address_kind(), fit: Fit::Exact };
+        Ok(Reading { format: &HEROKU, timing, grade, prefix_words: 0, follows_address: false })
     }
 
     /// Returns whether a line is a remark or a header. A header begins a table.

@@ -114,7 +114,7 @@ impl TextReader {
         if fit == Fit::Loose && is_address_with_port(&line[self.spans[0].clone()]) {
             return Err(LineError::Format);
         }
-        if has_two_requests(line) {
+        if has_two_requests(line) || has_request(rest) {
             return Err(LineError::Several);
         }
 
@@ -208,6 +208,13 @@ fn has_two_requests(line: &[u8]) -> bool {
     let mut time_ends =
         memchr::memchr_iter(b']', line).filter(|at| line[*at..].starts_with(b"] \""));
     time_ends.nth(1).is_some_and(|at| memmem::find(&line[at..], b" HTTP/").is_some())
+}
+
+/// The same for the rest of a line, where a host may stand between the time and the request.
+fn has_request(rest: &[u8]) -> bool {
+    !rest.is_empty()
+        && memmem::find(rest, b" - - [")
+            .is_some_and(|at| memmem::find(&rest[at..], b" HTTP/").is_some())
 }
 
 /// The first list of addresses among fields without names. It is probably a forwarded header.

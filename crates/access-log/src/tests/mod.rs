@@ -1,6 +1,7 @@
 //! Requests are written in each format, saved in each way, and must be read again.
 
 mod samples;
+mod variants;
 mod writers;
 
 use std::io::{self, Read};

@@ -26,6 +26,26 @@ pub(super) const SAMPLES: &[Sample] = &[
         line: r#"shop:443 ADDRESS - - [27/Dec/2026:CLOCK +0000] "POST PATH HTTP/2" STATUS 5 "-" "\" a\\" duration=SECS team=TEAM"#,
     },
     Sample {
+        format: "APISIX",
+        header: "",
+        line: r#"ADDRESS - - [27/Dec/2026:CLOSE +0000] shop:9080 "POST PATH HTTP/1.1" STATUS 5 SECS "-" "a b" 10.1.0.1:80 200 0.001 "http://shop:9080" team=TEAM"#,
+    },
+    Sample {
+        format: "APISIX without the upstream's URL",
+        header: "",
+        line: r#"ADDRESS - - [27/Dec/2026:CLOSE +0000] shop "POST PATH HTTP/1.1" STATUS 5 SECS "-" "a b" 10.1.0.1:80 200 0.001"#,
+    },
+    Sample {
+        format: "Heroku's router",
+        header: "",
+        line: r#"2026-12-27TCLOSE000+00:00 heroku[router]: at=info method=POST path="PATH" host=shop request_id=r fwd="9.9.9.9, ADDRESS" dyno=web.1 connect=0ms service=MILLISms status=STATUS bytes=5 protocol=https"#,
+    },
+    Sample {
+        format: "Heroku's router",
+        header: "",
+        line: r#"201 <158>1 2026-12-27TCLOSE000+00:00 host heroku router - at=info method=POST path=PATH host=shop fwd="ADDRESS" dyno=web.1 connect=0ms service=MILLISms status=STATUS bytes=5"#,
+    },
+    Sample {
         format: "Envoy",
         header: "",
         line: r#"[2026-12-27TCLOCKZ] "POST PATH HTTP/1.1" STATUS - 0 5 MILLIS - "ADDRESS" "a" "b\" "id" "shop" "-" team="TEAM""#,

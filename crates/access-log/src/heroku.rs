@@ -1,0 +1,121 @@
+//! Reads the log of an application on Heroku. Each line has a time and a source before its text:
+//!
+//! | written by | a line of the router |
+//! | --- | --- |
+//! | `heroku logs`, or syslog behind a drain | `TIME heroku[router]: at=info …` |
+//! | a drain | `231 <158>1 TIME host heroku router - at=info …` |
+//! | Papertrail's archives | `ID TIME … heroku/router at=info …` |
+//!
+//! Only the router's lines are requests. The application may log each of them again.
+
+use memchr::memmem;
+
+use super::error::LineError;
+use super::fields::Fields;
+use super::formats::HEROKU;
+use super::names::{MeaningCache, Names};
+use super::pattern::{pairs, unescaped};
+use super::prefix::cuts;
+
+/// How the notices of lost lines begin.
+const LOSSES: [&[u8]; 4] = [b"Error L10", b"Error L11", b"Error L12", b"Error L13"];
+
+/// One line of such a log.
+pub(super) struct HerokuLine<'l> {
+    time: &'l [u8],
+    pub(super) is_of_router: bool,
+    text: &'l [u8],
+}
+
+impl<'l> HerokuLine<'l> {
+    /// `None` for a line of another log. The first source counts, because a text may quote others.
+    pub(super) fn split(line: &'l [u8]) -> Option<Self> {
+        let mut time = None;
+        for cut in cuts(line) {
+            if is_time(cut.last_word) {
+                time = Some(cut.last_word);
+            }
+            if let Some(line) = time.and_then(|time| Self::from_source(time, cut.rest)) {
+                return Some(line);
+            }
+        }
+        None
+    }
+
+    fn from_source(time: &'l [u8], rest: &'l [u8]) -> Option<Self> {
+        let (is_of_platform, rest) = match rest.strip_prefix(b"heroku") {
+            Some(rest) => (true, rest),
+            None => (false, rest.strip_prefix(b"app")?),
+        };
+        let (separator, rest) = rest.split_first()?;
+        let is_of_name = |byte: &&u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
+        let (process, rest) = rest.split_at(rest.iter().take_while(is_of_name).count());
+
+        // Syslog has the number of a process in the same place.
+        if !process.first()?.is_ascii_alphabetic() {
+            return None;
+        }
+        let rest = match separator {
+            b'[' => rest.strip_prefix(b"]")?,
+            b' ' => rest.strip_prefix(b" -")?,
+            b'/' => rest,
+            _ => return None,
+        };
+
+        let padding = rest.iter().take_while(|byte| b":- \t".contains(byte)).count();
+        Some(Self {
+            time,
+            is_of_router: is_of_platform && process == b"router",
+            text: &rest[padding..],
+        })
+    }
+
+    /// Replaces `fields` with those of the line.
+    pub(super) fn read(
+        &self,
+        names: &Names,
+        cache: &mut MeaningCache,
+        fields: &mut Fields,
+    ) -> Result<(), LineError> {
+        if LOSSES.iter().any(|notice| self.text.starts_with(notice)) {
+            return Err(LineError::Dropped);
+        }
+        // A drain counts the bytes of each line, so a file of it may lack line ends.
+        if memmem::find(self.text, b" heroku router - ").is_some() {
+            return Err(LineError::Several);
+        }
+        if !self.is_of_router {
+            return Err(LineError::Message);
+        }
+        if memmem::find_iter(self.text, b" method=").nth(1).is_some() {
+            return Err(LineError::Several);
+        }
+
+        fields.clear();
+        // A target has no spaces, but may have quotes and backslashes that nobody has escaped.
+        let (before, path, after) = split_at_path(self.text).ok_or(LineError::Request)?;
+        let mut put = |name: &[u8], value: &[u8]| {
+            cache.with(names, name, &HEROKU, |meaning| fields.put(meaning, value));
+        };
+        pairs(before, true, &mut put);
+        pairs(after, true, &mut put);
+        put(b"path", &unescaped(path));
+        put(b"time", self.time);
+        Ok(())
+    }
+}
+
+/// The fields before `path`, its value, and the fields after it.
+fn split_at_path(text: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
+    const NAME: &[u8] = b" path=";
+    let (before, rest) = text.split_at(memmem::find(text, NAME)?);
+    let rest = &rest[NAME.len()..];
+
+    let (path, after) = rest.split_at(memmem::find(rest, b" host=")?);
+    let path = if let [b'"', quoted @ .., b'"'] = path { quoted } else { path };
+    Some((before, path, after))
+}
+
+fn is_time(word: &[u8]) -> bool {
+    matches!(word, [b'0'..=b'9', _, _, _, b'-', _, _, b'-', _, _, b'T', ..])
+}
