@@ -347,3 +347,37 @@ fn a_line_has_a_maximum() {
         assert!(refused.stderr.contains("the line is longer than 1 MiB"), "{refused:?}");
     }
 }
+
+#[test]
+fn tables_of_postgresql_are_read_as_copy_and_psql_write_them() {
+    let directory = Directory::new("bulk-postgresql");
+    let more = "credits = { per = ['account'], prepaid = true }\n\
+                [api.shop.attribute]\ntrial = { account = true, default = 'f' }\n\
+                [api.shop.headers]\nalways.X-Trial = '{attr.trial}'\n";
+    directory.write("shop.toml", &format!("{POLICY}{more}"));
+    let shop = Shop::serve(directory);
+
+    let grants = "limit,account,id,amount,expires,revoked\n\
+                  shop.credits,a,g1,5,2096-07-14 13:50:10.123456+05:30,f\n\
+                  shop.credits,a,g2,6,infinity,t\n";
+    assert_eq!(shop.import("credits", grants, &[]).ok().stderr, "");
+    let exported = shop.export("credits", "csv");
+    for row in [",g1,5,0,2096-07-14T08:20:10Z,,", ",g2,6,0,,yes,"] {
+        assert!(exported.contains(row), "{exported}");
+    }
+
+    let overrides = "   limit   | account | quota |        until\n\
+                     -----------+---------+-------+---------------------\n \
+                     shop.plan | a       | block | infinity\n \
+                     shop.plan | b       | block | -infinity\n \
+                     shop.plan | c       | block | 2096-07-14 08:20:10\n \
+                     shop.plan | d       | block | 2096-07-15 08:20:10\n\
+                     (4 rows)\n\n";
+    let report: Value = shop.imported("override", overrides, &["--json"]).parse().unwrap();
+    assert_eq!([&report["added"], &report["ended"], &report["warnings"][0]["line"]], [3, 1, 5]);
+    assert_eq!(report["warnings"].as_array().unwrap().len(), 1);
+    assert!(shop.export("override", "csv").contains("2096-07-14T08:20:10Z"));
+
+    let warnings = shop.import("identity", "account\ttrial\na\tt\nb\tf\n", &[]).ok().stderr;
+    assert_eq!(warnings.matches("is `t` or `f`").count(), 1, "{warnings}");
+}

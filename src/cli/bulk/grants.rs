@@ -14,6 +14,7 @@ use super::kind::{Kind, Record, RecordError, Scope, Surplus, SurplusError, diges
 use super::overrides::{limit, whom};
 use super::rows::Row;
 use super::server::{Server, ServerError, progress};
+use super::values::{End, boolean};
 
 /// Grants of prepaid credits.
 pub(in crate::cli) struct Grants;
@@ -28,13 +29,14 @@ impl Kind for Grants {
 
     fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError> {
         let (api, limit) = limit(row.take("api"), row.take("limit"), scope)?;
+        let End { time: expires, doubt } = End::read(row.take("expires"));
         let mut grant = CreditRow {
             api: Some(api),
             limit: Some(limit),
             key: None,
             id: Some(row.take("id").ok_or(RecordError::Missing("id"))?),
             amount: number(&mut row, "amount")?,
-            expires: row.take("expires"),
+            expires,
             reason: row.take("reason"),
             used: number(&mut row, "used")?.filter(|used| *used > 0),
             revoked: is_revoked(&mut row)?.then_some(true),
@@ -60,7 +62,7 @@ impl Kind for Grants {
         let expires_at = grant.expires.as_deref().and_then(parse_time).map(|at| at.as_nanos());
         let content =
             digest((json(&grant.key), grant.amount, grant.used, expires_at, grant.revoked));
-        Ok(vec![Record { json: json(&grant), content, tier: None }])
+        Ok(vec![Record { json: json(&grant), content, tier: None, doubt }])
     }
 
     fn export(
@@ -128,11 +130,7 @@ fn number(row: &mut Row<'_>, column: &'static str) -> Result<Option<u64>, Record
 }
 
 fn is_revoked(row: &mut Row<'_>) -> Result<bool, RecordError> {
-    match row.take("revoked").unwrap_or_default().to_lowercase().as_str() {
-        "yes" | "true" | "1" => Ok(true),
-        "no" | "false" | "0" | "" => Ok(false),
-        _ => Err(RecordError::Revoked),
-    }
+    row.take("revoked").map_or(Ok(false), |text| boolean(&text).ok_or(RecordError::Revoked))
 }
 
 /// Orders the grants, and puts the debt on one, so that an import arrives at the same balance.

@@ -10,6 +10,7 @@ use crate::policy::ACCOUNT;
 use super::kind::{Kind, Record, RecordError, Scope, Surplus, SurplusError, digest, json};
 use super::rows::Row;
 use super::server::{Server, ServerError, progress};
+use super::values::Doubt;
 
 /// Identities, and the tiers of their accounts.
 pub(in crate::cli) struct Identities;
@@ -62,7 +63,9 @@ impl Kind for Identities {
             let is_of_account = row.attribute.as_deref().is_some_and(is_of_account);
             let content =
                 digest((&row.account, &row.key_tier, row.value.as_ref().filter(|_| is_of_account)));
-            Record { json: json(&row), content, tier: row.tier.map(digest) }
+            let is_short_boolean = is_of_account && matches!(row.value.as_deref(), Some("t" | "f"));
+            let doubt = is_short_boolean.then_some(Doubt::ShortBoolean);
+            Record { json: json(&row), content, tier: row.tier.map(digest), doubt }
         };
         Ok(named.into_iter().map(record).collect())
     }

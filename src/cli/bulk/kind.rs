@@ -11,6 +11,7 @@ use crate::policy::did_you_mean;
 
 use super::rows::Row;
 use super::server::{Batch, Server, ServerError};
+use super::values::Doubt;
 
 /// Why the cells of a row are no record.
 #[derive(Debug, thiserror::Error)]
@@ -46,7 +47,7 @@ pub(in crate::cli) enum RecordError {
     CustomerWithoutAmount,
     #[error("`{0}` must be a whole number without separators, such as 5000")]
     Number(&'static str),
-    #[error("`revoked` must be yes, no or empty")]
+    #[error("`revoked` must be yes, no or empty; true, false, t, f, 1 and 0 work too")]
     Revoked,
 }
 
@@ -99,6 +100,7 @@ pub(in crate::cli) struct Record {
     pub(super) content: u64,
     /// A digest of the tier that it gives its account.
     pub(super) tier: Option<u64>,
+    pub(super) doubt: Option<Doubt>,
 }
 
 /// What a command is about.

@@ -6,7 +6,7 @@
 //! | files | what they do |
 //! | --- | --- |
 //! | `encoding`, `csv`, `cell`, `key`, `columns`, `rows` | from bytes to rows with named cells |
-//! | `identities`, `overrides`, `grants` | what the columns mean, for import and export |
+//! | `values`, `identities`, `overrides`, `grants` | what the columns mean, for import and export |
 //! | `server` | batches and pages |
 //! | `plan`, `import`, `export` | the commands |
 //! | `offline` | the same files for `replay` |
@@ -18,6 +18,8 @@ mod csv;
 mod cell;
 
 mod key;
+
+mod values;
 
 mod problems;
 

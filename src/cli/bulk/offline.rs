@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::admin::batches::{self, RowError};
 use crate::admin::bodies::{IdentityRow, OverrideRow};
+use crate::cli::warn;
 use crate::engine::time::UtcTime;
 use crate::policy::{self, Account, Handle, Identity, OverrideRecords, Policy};
 
@@ -50,6 +51,7 @@ fn read<K: Kind, R: DeserializeOwned>(
     let mut rows = Rows::new(&text, &columns);
     let mut problems = Problems::default();
     let mut foreign = 0;
+    let mut doubts = BTreeSet::new();
     while let Some(row) = rows.next(&mut problems) {
         let line = row.line;
         let records = K::read(row, scope).unwrap_or_else(|error| {
@@ -59,6 +61,11 @@ fn read<K: Kind, R: DeserializeOwned>(
             }
             Vec::new()
         });
+        for doubt in records.iter().filter_map(|record| record.doubt) {
+            if doubts.insert(doubt) {
+                warn(&format!("{}:{line}: {doubt}", policy::printable(&name)));
+            }
+        }
         for record in records.iter().filter_map(|record| serde_json::from_str(&record.json).ok()) {
             match take(record) {
                 Ok(is_own) => foreign += u64::from(!is_own),

@@ -12,6 +12,7 @@ use super::kind::{Kind, Record, RecordError, Scope, Surplus, SurplusError, diges
 use super::problems::repeatable;
 use super::rows::Row;
 use super::server::{Batch, Server, ServerError, progress};
+use super::values::End;
 
 /// Overrides.
 pub(in crate::cli) struct Overrides;
@@ -47,6 +48,7 @@ impl Kind for Overrides {
             }
             text.truncate(hash.len());
         }
+        let End { time: until, doubt } = End::read(until);
         let ends_at = until.as_deref().and_then(parse_time).map(|at| at.as_nanos());
         let content = digest((&quota, &mode, ends_at, &reason));
         let api = Some(api);
@@ -55,7 +57,7 @@ impl Kind for Overrides {
         let who = who.or_else(|| Some(scope.who.clone()));
         let row =
             OverrideRow { api, limit, key, quota, mode, until, who, reason, layer, remove: false };
-        Ok(vec![Record { json: json(&row), content, tier: None }])
+        Ok(vec![Record { json: json(&row), content, tier: None, doubt }])
     }
 
     fn export(

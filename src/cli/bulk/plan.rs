@@ -81,6 +81,7 @@ impl<'c> Plan<'c> {
         let mut rows = Rows::new(text, columns);
         let mut batch = Batch::default();
         let mut waiting = Vec::new();
+        let mut doubts = BTreeSet::new();
         let bar = progress("checking", text.len());
         while let Some(row) = rows.next(&mut plan.problems) {
             let line = row.line;
@@ -92,6 +93,11 @@ impl<'c> Plan<'c> {
                 if record.json.len() > ROW_BYTES_MAX {
                     plan.problems.add(line, format!("the row has more than {ROW_BYTES_MAX} bytes"));
                     continue;
+                }
+                if let Some(doubt) = record.doubt
+                    && doubts.insert(doubt)
+                {
+                    plan.warnings.add(line, doubt);
                 }
                 batch.push(std::mem::take(&mut record.json));
                 waiting.push((line, record));

@@ -107,6 +107,9 @@ impl<'t, 'c> Rows<'t, 'c> {
             let (line, cells) = match &mut self.source {
                 Source::Csv { records, header: Some(header) } => {
                     let record = records.next()?;
+                    if header.len() > 1 && is_of_psql(&record) {
+                        continue;
+                    }
                     if record
                         .cells
                         .as_ref()
@@ -190,6 +193,14 @@ impl Columns {
         }
         Ok(cells)
     }
+}
+
+/// Whether a line is one that psql adds to a table: the rule below the header, or `(3 rows)`.
+fn is_of_psql(record: &Record) -> bool {
+    let Ok([line]) = record.cells.as_deref() else { return false };
+    let is_rule = line.contains("-+-") && line.bytes().all(|byte| b"-+".contains(&byte));
+    let count = line.strip_prefix('(').and_then(|rest| rest.strip_suffix(" rows)"));
+    is_rule || line == "(1 row)" || count.is_some_and(|count| count.parse::<u64>().is_ok())
 }
 
 fn csv_cells<'c>(
