@@ -80,12 +80,15 @@ pub enum Retry {
 pub struct Reading {
     /// The limit's quota.
     pub quota: Quota,
-    /// How full the counter is: charged if the check was allowed, else unchanged.
+    /// How full the counter is, with what the check has charged.
     pub fill: Fill,
     /// Units that the check asked for. If a link of a split chain pays, its part of them.
     pub cost: u64,
     /// Whether this limit alone would have allowed the request.
     pub fits: bool,
+    /// Whether the limit is *drained*: the request fitted it and was denied by another limit, but
+    /// this one counts denials, and now has too little left for the same request.
+    pub is_drained: bool,
     /// Whether this limit decides.
     pub effect: Effect,
     /// How long the request may wait for its turn at this limit.
@@ -117,6 +120,15 @@ impl Reading {
         {
             *used = used.saturating_add(held).min(USED_MAX);
             self.fits = self.quota.fits(self.fill, self.cost);
+        }
+    }
+
+    /// Finds out whether a denied request has [drained](Self::is_drained) the limit of `charge`.
+    /// The fill must have the denial's units. Links are left to their chain.
+    #[inline]
+    pub(crate) fn note_denial(&mut self, charge: &Charge) {
+        if self.fits && charge.counts_denials() && charge.on.link().is_none() {
+            self.is_drained = !self.quota.fits(self.fill, self.cost);
         }
     }
 
@@ -157,7 +169,7 @@ impl Reading {
     #[inline(always)]
     pub fn retry(&self) -> Retry {
         match (&self.quota, self.fill) {
-            _ if self.fits => Retry::Now,
+            _ if self.fits && !self.is_drained => Retry::Now,
             // The same result as `wait`, but quicker. During an attack, most checks end here.
             (Quota::Bucket(bucket), Fill::Bucket { backlog }) if self.cost <= bucket.burst() => {
                 let wait = bucket.fits_after(backlog, self.cost).get();

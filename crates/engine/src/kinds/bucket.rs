@@ -132,7 +132,8 @@ impl Bucket {
     }
 
     /// The time from empty to full.
-    pub(crate) fn refills_in(&self) -> Nanos {
+    #[inline]
+    pub fn refills_in(&self) -> Nanos {
         self.full_after(self.ticks(self.burst))
     }
 
@@ -365,7 +366,8 @@ fn scaled(backlog: u128, from: u64, to: u64) -> u128 {
     whole.saturating_mul(to).saturating_add((part * to).div_ceil(from)).min(BACKLOG_MAX)
 }
 
-const fn gcd(mut a: u64, mut b: u64) -> u64 {
+/// The greatest common divisor.
+pub const fn gcd(mut a: u64, mut b: u64) -> u64 {
     while b != 0 {
         (a, b) = (b, a % b);
     }

@@ -25,8 +25,8 @@ mod level;
 pub mod quota;
 mod sliding;
 
-pub use bucket::Bucket;
 pub(crate) use bucket::NARROW_PAST;
+pub use bucket::{Bucket, gcd};
 pub use calendar::{Boundaries, Calendar, Period};
 pub use cap::Cap;
 pub use concurrent::Concurrent;

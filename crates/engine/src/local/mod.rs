@@ -44,6 +44,7 @@ use crate::charge::{Amend, Charge, ChargeOn};
 use crate::decision::{Decision, Reading, Verdict};
 use crate::kinds::{CounterStorage, Fill};
 use crate::numbering::{Edition, Numbering};
+use crate::payment::note_drained_chains;
 use crate::quota::Quota;
 use crate::session::{Done, RequestId};
 use crate::time::{Nanos, Now};
@@ -217,6 +218,9 @@ impl Local {
         let paid = self.charge_counters(parts, counting, passes.then_some(delay), time, readings);
         self.counters.free_capacity(time.now);
         links::show_holds(parts, readings);
+        if !passes && counting == Counting::Check {
+            note_denial(parts, readings);
+        }
 
         let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
         let decision = Decision::plain(verdict, links::binding(verdict, parts, readings), time.now);
@@ -410,6 +414,21 @@ impl Local {
         let open = u64::try_from(self.corrections.units() + self.units_sent).unwrap_or(u64::MAX);
         LocalStats { open, counters, dropped, ..self.ledger.stats }
     }
+}
+
+/// Marks the limits that a denied request has [drained](Reading::is_drained).
+fn note_denial(parts: &[Part], readings: &mut [Reading]) {
+    if !parts.iter().any(|part| part.charge.counts_denials()) {
+        return;
+    }
+
+    // A waived limit has counted nothing, and will allow the request again.
+    let charges: Vec<Charge> =
+        parts.iter().map(|part| if part.is_waived { Charge::BLANK } else { part.charge }).collect();
+    for (charge, reading) in charges.iter().zip(&mut *readings) {
+        reading.note_denial(charge);
+    }
+    note_drained_chains(&charges, readings);
 }
 
 /// A fill with which the arithmetic of numbers can count. A sliding window keeps only its sum.

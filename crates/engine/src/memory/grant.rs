@@ -93,6 +93,7 @@ impl Grant {
                     fill,
                     cost,
                     fits: true,
+                    is_drained: false,
                     effect,
                     max_delay: on.max_delay(),
                 });

@@ -16,6 +16,7 @@ use crate::totals::{Window, seconds_of};
 use super::Payments;
 use super::chains::{SplitChain, has_payment, split_chains};
 use super::division::{Division, Purpose};
+use super::drained::note_drained_chains;
 
 impl Payments<'_> {
     /// Like [`Pinned::peek`](crate::table::Pinned::peek).
@@ -91,6 +92,9 @@ impl Payments<'_> {
         }
         if has_debt || (is_booked && has_holds) {
             self.read_again(charges, now, readings);
+        }
+        if has_debt && decision.verdict == Verdict::Deny {
+            note_drained_chains(charges, readings);
         }
 
         division.bind(&mut decision, charges, readings);

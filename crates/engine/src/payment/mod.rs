@@ -22,6 +22,8 @@ mod held;
 
 mod division;
 
+mod drained;
+
 mod check;
 
 #[cfg(test)]
@@ -47,6 +49,7 @@ use crate::turn::MaxDelay;
 pub(crate) use chains::{Positions, SplitChain, split_chains};
 pub use chains::{has_payment, refund_by_link, refund_groups, unsplit_shadowed};
 pub(crate) use division::{Division, Purpose};
+pub(crate) use drained::note_drained_chains;
 pub use held::Statement;
 
 /// All that the payments of one command read and change.
@@ -109,7 +112,15 @@ impl<'a> Payments<'a> {
             }
         };
         let fits = quota.fits(fill, cost);
-        Ok(Reading { quota, fill, cost, fits, effect, max_delay: MaxDelay::NONE })
+        Ok(Reading {
+            quota,
+            fill,
+            cost,
+            fits,
+            is_drained: false,
+            effect,
+            max_delay: MaxDelay::NONE,
+        })
     }
 }
 

@@ -354,6 +354,12 @@ impl<'a, 'g, const N: usize> LockedCounters<'a, 'g, N> {
             self.set_readings(readings, index, fill, fits);
         }
 
+        if !allow {
+            for (charge, reading) in self.charges.iter().zip(readings) {
+                reading.note_denial(charge);
+            }
+        }
+
         let permit = grant.map(|grant| grant.permit(self.pinned));
         Ok(Checked::Decided { permit, delay })
     }

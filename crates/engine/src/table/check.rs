@@ -626,7 +626,7 @@ fn fill_after_check(charge: &Charge, fill: Fill, fits: bool) -> Fill {
 #[inline]
 pub(super) fn reading(charge: &Charge, fill: Fill) -> Reading {
     let Charge { quota, cost, effect, on, .. } = *charge;
-    Reading { quota, fill, cost, fits: true, effect, max_delay: on.max_delay() }
+    Reading { quota, fill, cost, fits: true, is_drained: false, effect, max_delay: on.max_delay() }
 }
 
 /// The reading of a charge before its counter was read. If the limit keeps no counter, it is final.

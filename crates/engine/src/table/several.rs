@@ -44,6 +44,7 @@ const BLANK: Reading = Reading {
     fill: Fill::Stateless,
     cost: 0,
     fits: true,
+    is_drained: false,
     effect: Charge::BLANK.effect,
     max_delay: Charge::BLANK.on.max_delay(),
 };
@@ -125,6 +126,7 @@ impl Pinned<'_> {
             read.max_delay = charge.on.max_delay();
             read.fill = Fill::Stateless;
             read.fits = true;
+            read.is_drained = false;
             read.effect = charge.effect;
 
             if charge.quota.storage() == CounterStorage::None {

@@ -129,6 +129,7 @@ mod tests {
                 fill: Fill::Bucket { backlog: 0 },
                 cost: 1,
                 fits: true,
+                is_drained: false,
                 effect: Effect::Enforce,
             };
             for (field, expected) in

@@ -407,7 +407,7 @@ impl TableAndModel {
             let model = after.get(&rule_index).cloned().unwrap_or_else(|| at(rule_index));
             prop_assert_eq!((reading.cost, reading.fits), (cost, fits(index)));
             prop_assert_eq!(reading.remaining(), model.remaining(spec, now));
-            let retry = match fits(index) {
+            let retry = match fits(index) && (allow || model.fits(spec, cost, now)) {
                 true => Retry::Now,
                 false => model.retry(spec, cost, now),
             };

@@ -1,0 +1,41 @@
+//! Finds the split chains that the debt of a denied request has [drained](Reading::is_drained).
+
+use crate::charge::{Charge, Effect};
+use crate::decision::Reading;
+
+use super::chains::split_chains;
+
+/// Lets one link of each drained chain say what would help: the next window, or else a grant. The
+/// fills of `readings` must have the debt and the held units.
+#[cold]
+pub(crate) fn note_drained_chains(charges: &[Charge], readings: &mut [Reading]) {
+    for links in split_chains(charges) {
+        let is_drained = links.into_iter().all(|position| {
+            let charge = &charges[position];
+            let reading = &readings[position];
+            let has_allowed = charge.effect == Effect::Enforce && reading.passes();
+            charge.counts_denials() && has_allowed && reading.remaining() == 0
+        });
+        if !is_drained {
+            continue;
+        }
+
+        let with_units = links.filter(|position| readings[*position].limit() > 0);
+        let Some(decider) = with_units.min_by_key(|position| charges[*position].is_prepaid())
+        else {
+            continue;
+        };
+
+        for position in links {
+            readings[position].effect = Effect::Standby;
+        }
+        // A check of a debt needs one unit.
+        readings[decider] = Reading {
+            cost: 1,
+            fits: true,
+            is_drained: true,
+            effect: Effect::Enforce,
+            ..readings[decider]
+        };
+    }
+}
