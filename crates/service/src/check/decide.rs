@@ -628,7 +628,11 @@ impl Decider {
                 }
                 (true, _) => {
                     cells.denied_elsewhere.add(1);
-                    continue;
+                    // A limit that the denial has drained may bind, and then the answer names it.
+                    if binding != Some(position) {
+                        continue;
+                    }
+                    Cause::Limit(charge.limit)
                 }
                 (false, Effect::Enforce) => {
                     cells.deny.add(1);

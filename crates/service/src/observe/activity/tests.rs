@@ -29,6 +29,7 @@ fn window(used: u64, seconds_left: u64) -> Reading {
         fill,
         cost: 1,
         fits: true,
+        is_drained: false,
         effect: Effect::Enforce,
         max_delay: Default::default(),
     }
