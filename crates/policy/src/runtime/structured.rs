@@ -4,8 +4,9 @@
 use core::fmt::{self, Write};
 
 use tollkeeper_engine::decision::Reading;
-use tollkeeper_engine::kinds::{Fill, NextUnit, Period, UNLIMITED};
+use tollkeeper_engine::kinds::{NextUnit, Period, UNLIMITED, gcd};
 use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::time::{Nanos, SECOND};
 
 use crate::maxima::HEADER_VALUE_BYTES_MAX;
 use crate::text::field::Field;
@@ -20,13 +21,66 @@ const INTEGER_MAX: u64 = 999_999_999_999_999;
 /// The most bytes before a list of the form [`PolicyForm::Envoy`]: an integer, a comma and a space.
 const BEFORE_LIST_BYTES_MAX: usize = INTEGER_MAX.ilog10() as usize + 3;
 
-/// The units that remain if `field` names them, or else the quota.
+/// A quota as the drafts can say it: whole units in whole seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Announced {
+    units: u64,
+    window_secs: Option<u64>,
+}
+
+impl Announced {
+    #[inline]
+    fn of(quota: &Quota) -> Self {
+        let units = quota.limit();
+        let window = match quota {
+            Quota::Bucket(bucket) => bucket.refills_in(),
+            Quota::Sliding(sliding) => sliding.window(),
+            Quota::Fixed(fixed) => fixed.window(),
+            _ => return Self { units, window_secs: window_secs(quota) },
+        };
+
+        if window.get().is_multiple_of(SECOND) || units == UNLIMITED {
+            return Self { units, window_secs: Some(window.get() / SECOND) };
+        }
+        Self::stretched(quota, window)
+    }
+
+    /// For a quota that returns within `window`, which has a fraction of a second. Rounding the time
+    /// alone would lower the rate. So this takes the next whole second at which the units are whole
+    /// too. They are then at least the quota, and so never fewer than those that remain.
+    fn stretched(quota: &Quota, window: Nanos) -> Self {
+        let (rate_units, rate_span) = match quota {
+            Quota::Bucket(bucket) => bucket.rate(),
+            _ => (quota.limit(), window),
+        };
+        let numerator = u128::from(rate_units) * u128::from(SECOND);
+        let denominator = u128::from(rate_span.get());
+
+        let step = rate_span.get() / gcd(rate_span.get(), (numerator % denominator) as u64);
+        let exact_secs = window.as_secs_ceil().next_multiple_of(step);
+        let exact_units = numerator.saturating_mul(exact_secs.into()) / denominator;
+        if exact_units.max(exact_secs.into()) <= INTEGER_MAX.into() {
+            return Self { units: exact_units as u64, window_secs: Some(exact_secs) };
+        }
+
+        let secs = window.as_secs_ceil();
+        let units = (numerator * u128::from(secs) / denominator).min(INTEGER_MAX.into());
+        Self { units: units as u64, window_secs: Some(secs) }
+    }
+}
+
+/// The units that remain if `field` names them, or else the quota. Clients find a limit in the list of
+/// policies by its quota, so that is the [`Announced`] one.
 pub(crate) fn write_units(
     field: Field,
     reading: &Reading,
     out: &mut impl Write,
 ) -> Result<bool, fmt::Error> {
-    let units = if field == Field::Remaining { reading.remaining() } else { reading.limit() };
+    let units = if field == Field::Remaining {
+        reading.remaining()
+    } else {
+        Announced::of(&reading.quota).units
+    };
     if units != UNLIMITED {
         write!(out, "{}", units.min(INTEGER_MAX))?;
     }
@@ -61,12 +115,12 @@ pub(crate) fn write_policies<'a>(
     let mut any = false;
     let mut length = Length(if form == PolicyForm::Envoy { BEFORE_LIST_BYTES_MAX } else { 0 });
     for (limit, reading) in limits {
-        let window = window_secs(&reading.quota);
+        let Announced { units, window_secs: window } = Announced::of(&reading.quota);
         let at_once = matches!(reading.quota, Quota::Concurrent(_)) && form == PolicyForm::Named;
-        if reading.limit() == UNLIMITED || (window.is_none() && !at_once) {
+        if units == UNLIMITED || (window.is_none() && !at_once) {
             continue;
         }
-        let quota = reading.limit().min(INTEGER_MAX);
+        let quota = units.min(INTEGER_MAX);
         let write_policy = |mut out: &mut dyn Write| {
             if any {
                 out.write_str(", ")?;
@@ -122,10 +176,7 @@ fn write_name(limit: &Limit, out: &mut impl Write) -> fmt::Result {
 /// to full, for a calendar month 30 days, for a quarter 90, and for a year 365.
 pub fn window_secs(quota: &Quota) -> Option<u64> {
     match quota {
-        Quota::Bucket(bucket) => {
-            let empty = quota.charged(Fill::Bucket { backlog: 0 }, bucket.burst());
-            quota.full_after(empty).map(|span| span.as_secs_ceil())
-        }
+        Quota::Bucket(bucket) => Some(bucket.refills_in().as_secs_ceil()),
         Quota::Sliding(sliding) => Some(sliding.window().as_secs_ceil()),
         Quota::Fixed(fixed) => Some(fixed.window().as_secs_ceil()),
         Quota::Calendar(calendar) => Some(match calendar.period() {
@@ -136,5 +187,39 @@ pub fn window_secs(quota: &Quota) -> Option<u64> {
             Period::Year => 365 * 86_400,
         }),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tollkeeper_engine::quota::Align;
+
+    use super::*;
+
+    #[test]
+    fn the_announced_rate_is_exact_in_the_shortest_window_that_holds_the_quota() {
+        for units in [1, 2, 3, 7, 90, 100, 1_001, 250_000] {
+            for millis in [1, 100, 333, 1_000, 1_500, 60_000, 3_600_000] {
+                let window = Nanos::from_millis(millis);
+                let buckets = [1, 5, 10, 150].map(|burst| Quota::bucket(units, window, burst));
+                let windows =
+                    [Quota::sliding(units, window), Quota::fixed(units, window, Align::Clock)];
+
+                for quota in buckets.into_iter().chain(windows).map(Result::unwrap) {
+                    let mut long_enough = (quota.limit() * millis).div_ceil(units * 1000)..;
+                    let secs =
+                        long_enough.find(|secs| (secs * 1000 * units).is_multiple_of(millis));
+                    let units = secs.unwrap() * 1000 * units / millis;
+                    assert_eq!(Announced::of(&quota), Announced { units, window_secs: secs });
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_rate_whose_exact_numbers_are_too_large_is_rounded_down() {
+        let quota = Quota::bucket(2_000_000_000_000_001, Nanos::from_secs(100), 1).unwrap();
+        let expected = Announced { units: 20_000_000_000_000, window_secs: Some(1) };
+        assert_eq!(Announced::of(&quota), expected);
     }
 }
