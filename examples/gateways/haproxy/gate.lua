@@ -54,7 +54,7 @@ core.register_action("toll_check", { "http-req" }, function(txn, api)
   end
   local reply = txn:reply { status = answer.status, body = answer.body or "" }
   for _, header in ipairs(answer.headers) do reply:add_header(header[1], header[2]) end
-  if answer.content_type then reply:add_header("Content-Type", answer.content_type) end
+  if answer.body then reply:add_header("Content-Type", answer.content_type) end
   txn:done(reply)
 end, 1)
 
