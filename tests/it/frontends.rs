@@ -139,6 +139,46 @@ points = { fixed = '1/day', align = 'first', status = 200 }
     assert!(reply.contains("decision\r\n$4\r\ndeny\r\n$6\r\nstatus\r\n:200\r\n"), "{reply}");
 }
 
+/// Forward-auth once replaced the policy's type, and the other frontends sent two. The first denial
+/// at each of them also takes the last unit of the day.
+#[test]
+fn every_frontend_sends_the_policys_type_once_and_the_wait_after_the_denial() {
+    let text = "schema = 1\n[api.shop]\n\
+                limit.a = { per = ['user'], fixed = '1/min, 2/day', align = 'first', charge = 'always' }\n\
+                denied = { type = 'text', body = '<p>{attr.user} {retry_after}' }\n\
+                headers.denied.content-TYPE = 'text/html'\n";
+    let directory = Directory::new("content-type");
+    let flags = ["--for-tests", "--http-trusted", "127.0.0.1", "--http-headers", "user=X-User"];
+    let daemon = serve_policy(&directory.write("shop.toml", text), &flags);
+
+    let headers = ["x-forwarded-method: GET", "x-forwarded-uri: /", "x-user: <a"];
+    let [_, denied] = [(); 2].map(|()| daemon.request("GET", "/v1/authorize", &headers, ""));
+    assert_eq!(
+        (denied.header("content-type"), &*denied.body),
+        (Some("text/html"), "<p>&lt;a 86400")
+    );
+    assert_eq!(denied.head.to_lowercase().matches("content-type").count(), 1);
+    let refused = daemon.request("GET", "/v1/authorize", &headers[..2], "");
+    assert_eq!((refused.status, refused.header("content-type")), (400, Some("application/json")));
+
+    let check = r#"{"api":"shop","method":"GET","path":"/","attributes":{"user":"b"}}"#;
+    let [_, report] = [(); 2].map(|()| http::post(daemon.http(), "/v1/check", check).json());
+    assert_eq!(report["content_type"], "text/html");
+    assert_eq!(report["headers"], json!({"Retry-After": "86400", "Cache-Control": "no-store"}));
+
+    let check = b"TOLL.CHECK shop GET / user c\r\nQUIT\r\n";
+    let [_, reply] = [(); 2].map(|()| http::send(daemon.resp(), check).to_lowercase());
+    assert_eq!(reply.matches("content-type").count(), 1, "{reply}");
+    assert!(reply.contains("text/html") && reply.contains("_ms\r\n:86400000\r\n"), "{reply}");
+
+    let entries = [("method", "GET"), ("path", "/"), ("user", "d")];
+    let mut envoy = grpc::Client::connect(&daemon);
+    let [_, answer] = [(); 2].map(|()| envoy.ask("shop", &[grpc::descriptor(&entries)]));
+    let types = answer.headers.iter().filter(|header| header.key == "content-type");
+    assert_eq!(types.map(|header| &header.value).collect::<Vec<_>>(), ["text/html"]);
+    assert_eq!(answer.statuses[0].until_reset.as_ref().unwrap().seconds, 86_400);
+}
+
 /// Once, 130 of 130 requests passed without a word because the gateway sent an attribute under
 /// another name. Each frontend must say what is missing and how to send it, and so must the log.
 #[test]

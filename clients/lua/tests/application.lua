@@ -39,6 +39,7 @@ local function check(path, attributes)
   if answer.failed then io.stderr:write("tollkeeper: ", answer.failed, "\n") end
   local headers = { ["Content-Length"] = "2", ["X-App"] = answer.allowed and "1" or nil }
   for _, header in ipairs(answer.headers) do headers[header[1]] = header[2] end
+  if answer.body then headers["Content-Type"] = answer.content_type end
   return answer.status, headers
 end
 

@@ -41,7 +41,8 @@ export function tollkeeper<E extends Env = Env>(given: Options<E>): MiddlewareHa
       const own = await ownDenial(c, outcome, onDenied);
       if (own) return own;
       const { status, headers } = outcome;
-      if (exchange && outcome.contentType === "") omitContentType(exchange.response);
+      const hasType = headers.some(([name]) => name.toLowerCase() === "content-type");
+      if (exchange && !hasType) omitContentType(exchange.response);
       return c.newResponse(bodyOf(outcome), status as 429, Object.fromEntries(headers));
     }
     if (exchange) return next();

@@ -229,14 +229,14 @@ impl<'a> World<'a> {
                 handle.render_misfit(request, &self.identities, &mut rendered);
             }
         }
-        let is_json = rendered.content_type().is_some_and(|kind| kind.contains("json"));
+        let is_json = handle.reply.body_type == crate::text::words::BodyType::Json;
         if let Some(body) = rendered.body().filter(|_| is_json) {
             let read: Result<serde_json::Value, _> = serde_json::from_str(body);
             // JSON allows numbers such as 2e26040, although they fit no float.
             let is_huge = |error: serde_json::Error| error.to_string().contains("out of range");
             assert!(read.err().is_none_or(is_huge), "a body that is not JSON: {body}");
         }
-        for value in rendered.headers().flatten() {
+        for value in rendered.headers().flatten().chain(rendered.content_type()) {
             let is_plain = !value.bytes().any(|byte| byte.is_ascii_control());
             assert!(is_plain, "a header with control characters: {value:?}");
         }

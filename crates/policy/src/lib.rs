@@ -76,6 +76,8 @@ mod patterns;
 #[cfg(test)]
 mod plans;
 #[cfg(test)]
+mod replies;
+#[cfg(test)]
 mod selling;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

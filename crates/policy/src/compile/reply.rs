@@ -4,7 +4,9 @@ use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::quota::Kind;
 
 use crate::maxima::{HEADERS_MAX, STATIC_HEADERS_MAX};
-use crate::runtime::reply::{DenialTemplates, LimitCandidates, ReplyHeader, ReplyTemplates};
+use crate::runtime::reply::{
+    CONTENT_TYPE, DenialTemplates, LimitCandidates, ReplyHeader, ReplyTemplates,
+};
 use crate::runtime::template::{Placeholder, Placement, Quantity, ShownLimit, Template};
 use crate::text::code::ErrorCode;
 use crate::text::document::{FromText, HeaderText, HeadersText, REQUESTS, TextsByDenial};
@@ -80,7 +82,8 @@ impl Compiler<'_> {
         };
         let bodies = denial_templates(&text.body, &codes, &mut names, errors, read);
         let body_type = text.body_type;
-        let reply = ReplyTemplates { headers, sources, texts, bodies, body_type };
+        let content_type = headers.iter().position(ReplyHeader::is_content_type);
+        let reply = ReplyTemplates { headers, sources, texts, bodies, body_type, content_type };
         // What an error left out would look like a mistake of its own.
         if errors.len() == 0 {
             self.check_reply(&reply);
@@ -144,6 +147,20 @@ impl Compiler<'_> {
             self.check_waits(texts, templates);
         }
         self.check_waits(&text.body, &reply.bodies);
+        self.check_content_type();
+    }
+
+    /// Warns of a type that would also be sent with the bodies of the application.
+    fn check_content_type(&mut self) {
+        let headers = &self.text.headers;
+        for HeaderText { name, value } in headers.always.iter().chain(&headers.warned) {
+            if value.is_some() && name.value.eq_ignore_ascii_case(CONTENT_TYPE) {
+                let message =
+                    "allowed requests get this `Content-Type` too, whatever their body is";
+                let help = "write `headers.denied.Content-Type`";
+                self.errors.warn(ErrorCode::Misplaced, name.span, message, help);
+            }
+        }
     }
 
     /// Warns of texts such as "retry after {retry_after} s" for denials that have no such time.

@@ -580,6 +580,10 @@ mod tests {
     struct Fixed<'a>(&'a str);
 
     impl PlaceholderValues for Fixed<'_> {
+        fn text(&self, _: u16) -> Option<&Template> {
+            None
+        }
+
         fn write(
             &self,
             placeholder: Placeholder,

@@ -38,6 +38,7 @@ pub(crate) mod route_index;
 pub(crate) mod single_limit;
 
 // Answers.
+mod escape;
 mod quantities;
 pub(crate) mod reply;
 pub(crate) mod structured;

@@ -10,6 +10,7 @@ use crate::maxima::TEXT_BYTES_MAX;
 use crate::text::words::{BodyType, Pick, RuleEffect, WhenUnavailable};
 
 use super::charge::Context;
+use super::escape::Escape;
 use super::handle::{Handle, Tier};
 use super::identities::Identities;
 use super::limit::Limit;
@@ -29,7 +30,16 @@ pub struct Rendered {
     ends: Vec<(usize, bool)>,
     body: String,
     /// `None` if there is no body.
-    content_type: Option<&'static str>,
+    content_type: Option<ContentType>,
+}
+
+/// Where the type of a body comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ContentType {
+    Default(BodyType),
+    /// The policy's header with this index. Frontends and clients send the type of a body
+    /// themselves, so that header counts as absent.
+    Header(usize),
 }
 
 impl Rendered {
@@ -47,9 +57,43 @@ impl Rendered {
         })
     }
 
-    /// Content type of the body, if there is one.
-    pub fn content_type(&self) -> Option<&'static str> {
-        self.content_type
+    /// Content type of the body, if there is one. [`Rendered::headers`] then has none.
+    #[inline]
+    pub fn content_type(&self) -> Option<&str> {
+        Some(match self.content_type? {
+            ContentType::Default(body_type) => body_type.content_type(),
+            ContentType::Header(index) => self.written(index),
+        })
+    }
+
+    /// The value that the caller gets for a header of the policy, even if it is the body's type.
+    pub(crate) fn header(&self, index: usize) -> Option<&str> {
+        if self.content_type == Some(ContentType::Header(index)) {
+            return self.content_type();
+        }
+        self.headers().nth(index).flatten()
+    }
+
+    /// What was written for a header, whether it is present or not.
+    fn written(&self, index: usize) -> &str {
+        let start = index.checked_sub(1).map_or(0, |before| self.ends[before].0);
+        &self.text[start..self.ends[index].0]
+    }
+
+    fn omit_header(&mut self, index: usize) {
+        self.ends[index].1 = false;
+    }
+
+    /// Makes a header the type of the body, unless it has no value. Returns the escapes that values
+    /// then need, beyond those of `body_type`.
+    fn take_content_type(&mut self, index: usize, body_type: BodyType) -> Option<Escape> {
+        self.omit_header(index);
+        if self.written(index).trim_ascii().is_empty() {
+            return None;
+        }
+
+        self.content_type = Some(ContentType::Header(index));
+        Escape::needed(body_type, self.written(index))
     }
 
     /// The body, if there is one.
@@ -176,12 +220,17 @@ impl Handle {
         if verdict == Verdict::Deny
             && let Some(body) = reply.for_denial(&self.reply.bodies)
         {
+            let body_type = self.reply.body_type;
+            out.content_type = Some(ContentType::Default(body_type));
+            let escape =
+                self.reply.content_type.and_then(|at| out.take_content_type(at, body_type));
+
             out.body.reserve(256);
-            match self.reply.body_type {
-                BodyType::Json => body.write_json(reply, &mut out.body),
-                BodyType::Text => body.write_text(reply, &mut out.body),
+            match (escape, body_type) {
+                (Some(escape), _) => escape.write_body(body, reply, &mut out.body),
+                (None, BodyType::Json) => body.write_json(reply, &mut out.body),
+                (None, BodyType::Text) => body.write_text(reply, &mut out.body),
             }
-            out.content_type = Some(self.reply.body_type.content_type());
         }
     }
 
@@ -208,6 +257,11 @@ impl Handle {
             rule: None,
         };
         self.write(&reply, 400, out);
+
+        // The body of this reply is the frontend's error, and has a type of its own.
+        if let Some(index) = self.reply.content_type {
+            out.omit_header(index);
+        }
     }
 
     /// Writes the reply to a request that could not be decided. A denial has only the headers with
@@ -328,9 +382,20 @@ impl<'a> ReplyValues<'a> {
         }
         match self.binding_reading()?.retry() {
             Retry::After(span) => Some(span),
-            Retry::OnOthers(_) => self.binding_limit()?.retry_after,
+            Retry::OnOthers(_) => Some(self.binding_limit()?.retry_after?.max(self.longest_wait())),
             Retry::Now | Retry::Never => None,
         }
+    }
+
+    /// The time until all limits that only need time let the request pass.
+    #[cold]
+    fn longest_wait(&self) -> Nanos {
+        let enforced = self.readings.iter().filter(|reading| reading.effect == Effect::Enforce);
+        let waits = enforced.filter_map(|reading| match reading.retry() {
+            Retry::After(span) => Some(span),
+            _ => None,
+        });
+        waits.max().unwrap_or_default()
     }
 
     fn tier(&self) -> Option<&'a Tier> {
@@ -339,6 +404,10 @@ impl<'a> ReplyValues<'a> {
 }
 
 impl PlaceholderValues for ReplyValues<'_> {
+    fn text(&self, index: u16) -> Option<&Template> {
+        self.for_denial(self.handle.reply.texts.get(usize::from(index))?)
+    }
+
     fn write(&self, placeholder: Placeholder, out: &mut impl Write) -> Result<bool, fmt::Error> {
         let now = self.decision.now;
         match placeholder {
@@ -383,10 +452,7 @@ impl PlaceholderValues for ReplyValues<'_> {
             Placeholder::Tier => write_name(self.tier().map_or("", |tier| &tier.name), out),
             Placeholder::TierName => write_name(self.tier().map_or("", |tier| &tier.display), out),
             Placeholder::Text(index) => {
-                let keyed = self.handle.reply.texts.get(usize::from(index));
-                let Some(text) = keyed.and_then(|keyed| self.for_denial(keyed)) else {
-                    return Ok(false);
-                };
+                let Some(text) = self.text(index) else { return Ok(false) };
                 let mut written = String::new();
                 text.write_text(self, &mut written);
                 out.write_str(&written[..written.floor_char_boundary(TEXT_BYTES_MAX)])?;
@@ -402,7 +468,7 @@ fn binding_one<'r>(
     limits: impl Iterator<Item = (&'r Limit, &'r Reading)> + Clone,
 ) -> Option<(&'r Limit, &'r Reading)> {
     let limits = limits.filter(|(_, reading)| reading.effect == Effect::Enforce);
-    let passes = limits.clone().all(|(_, reading)| reading.fits);
+    let passes = limits.clone().all(|(_, reading)| reading.fits && !reading.is_drained);
     let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
     limits.reduce(|best, other| match binding(verdict, &[*best.1, *other.1]) {
         Some(1) => other,

@@ -7,6 +7,9 @@ use crate::text::words::{BodyType, Pick};
 
 use super::template::{Placeholder, Quantity, ShownLimit, Template};
 
+/// The header with which a policy replaces the type of its bodies.
+pub(crate) const CONTENT_TYPE: &str = "Content-Type";
+
 /// The templates of one API. All its handles share them.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplyTemplates {
@@ -16,6 +19,8 @@ pub(crate) struct ReplyTemplates {
     pub(crate) texts: Vec<DenialTemplates>,
     pub(crate) bodies: DenialTemplates,
     pub(crate) body_type: BodyType,
+    /// The index of [`CONTENT_TYPE`] among the headers, if the policy sets it.
+    pub(crate) content_type: Option<usize>,
 }
 
 /// Limits of which a reply shows one.
@@ -61,9 +66,16 @@ impl ReplyHeader {
         denied.or(warned).or(self.always.as_ref())?.as_ref()
     }
 
-    /// Its value on a denial without quantities, if it is the same for all requests.
+    /// Its value on a denial without quantities, if it is the same for all requests. Such a
+    /// denial lacks the policy's body, and so its type.
     pub(crate) fn constant_on_denial(&self) -> Option<&str> {
-        self.on(Verdict::Deny, false).and_then(Template::as_text)
+        self.on(Verdict::Deny, false)
+            .and_then(Template::as_text)
+            .filter(|_| !self.is_content_type())
+    }
+
+    pub(crate) fn is_content_type(&self) -> bool {
+        self.name.eq_ignore_ascii_case(CONTENT_TYPE)
     }
 }
 

@@ -177,6 +177,9 @@ impl Template {
 
 /// Gives placeholders their values.
 pub(crate) trait PlaceholderValues {
+    /// The template of a [`Placeholder::Text`], if it has one for this reply.
+    fn text(&self, index: u16) -> Option<&Template>;
+
     /// Writes the value. Returns `false` if there is none.
     fn write(&self, placeholder: Placeholder, out: &mut impl Write) -> Result<bool, fmt::Error>;
 }
@@ -193,7 +196,7 @@ impl Write for HeaderText<'_> {
 }
 
 /// Writes into a JSON string, with escapes where JSON needs them.
-struct JsonText<'a>(&'a mut String);
+pub(super) struct JsonText<'a>(pub(super) &'a mut String);
 
 impl Write for JsonText<'_> {
     fn write_str(&mut self, text: &str) -> fmt::Result {

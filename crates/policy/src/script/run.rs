@@ -529,7 +529,7 @@ impl Compare<'_> {
             self.value("status", &rendered.status().to_string(), &expected.to_string());
         }
         for (index, expected) in &self.step.headers {
-            let found = rendered.headers().nth(*index).flatten();
+            let found = rendered.header(*index);
             let name = handle.header_names().nth(*index).unwrap_or_default();
             self.value(name, &shown(found), &shown(expected.as_deref()));
         }
