@@ -362,7 +362,7 @@ fn tables_of_postgresql_are_read_as_copy_and_psql_write_them() {
                   shop.credits,a,g2,6,infinity,t\n";
     assert_eq!(shop.import("credits", grants, &[]).ok().stderr, "");
     let exported = shop.export("credits", "csv");
-    for row in [",g1,5,0,2096-07-14T08:20:10Z,,", ",g2,6,0,,yes,"] {
+    for row in [",g1,5,'0,2096-07-14T08:20:10Z,,", ",g2,6,'0,,yes,"] {
         assert!(exported.contains(row), "{exported}");
     }
 

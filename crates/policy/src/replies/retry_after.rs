@@ -164,3 +164,19 @@ fn the_advice_for_permits_is_not_shorter_than_the_wait_of_another_limit() {
         assert_eq!(caller.header(&reply, "Retry-After"), expected);
     }
 }
+
+#[test]
+fn a_split_chain_that_a_denied_debt_has_drained_waits_for_its_window() {
+    let policy = policy(
+        "limit.a = { bucket = '2/s' }
+        limit.b = { calendar = '2/day', charge = 'debt', split = true, otherwise = 'c' }
+        limit.c = { calendar = '2/day', charge = 'debt' }",
+    );
+    for is_local in [false, true] {
+        let mut caller = after(&policy, &[], is_local);
+        for expected in [None, None, Some("1"), Some("120")] {
+            let reply = caller.ask(1);
+            assert_eq!(caller.header(&reply, "Retry-After"), expected);
+        }
+    }
+}
