@@ -6,10 +6,14 @@
 
 #![allow(clippy::print_stdout)]
 
+mod balancer;
 mod carried;
+mod deployed;
 mod envoy;
 mod envoy_ai;
 mod front;
+mod guides;
+mod ingress;
 mod logged;
 mod lua;
 mod nginx;
@@ -36,6 +40,8 @@ struct Gateway {
     also: &'static [&'static str],
     /// A script in its folder that changes the config first.
     sed_script: Option<&'static str>,
+    /// Makes the files to run from those of its folder, if they do not run as they are.
+    prepare: fn(&mut front::Files),
     /// Whether a client sees the headers of an allowed request.
     has_headers_when_allowed: bool,
     /// Whether a client sees a denial's status 503 as it is.
@@ -46,8 +52,6 @@ struct Gateway {
     statuses_without_server: &'static [u16],
     /// The status of a request that lacks an attribute.
     status_without_team: u16,
-    /// Whether it sends the client's address.
-    sends_address: bool,
     /// Whether it reports how a request was answered.
     reports: bool,
     /// Whether it releases the permits of requests with `X-Team`.
@@ -65,12 +69,12 @@ const USUAL: Gateway = Gateway {
     environment: &[],
     also: &[],
     sed_script: None,
+    prepare: |_| {},
     has_headers_when_allowed: true,
     passes_on_503: true,
     applies_when_unavailable: false,
     statuses_without_server: &[200],
     status_without_team: 400,
-    sends_address: true,
     reports: true,
     releases: true,
     probes_for_leader: false,
@@ -82,7 +86,6 @@ const ENVOY: Gateway = Gateway {
     arguments: &["-c", "envoy.yaml", "--use-dynamic-base-id", "--log-level", "warning"],
     passes_on_503: false,
     status_without_team: 429,
-    sends_address: false,
     probes_for_leader: true,
     ..USUAL
 };

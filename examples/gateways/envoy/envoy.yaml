@@ -14,6 +14,9 @@ static_resources:
         typed_config:
           "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
           stat_prefix: front
+          # Without this, Envoy believes any client's X-Forwarded-For. Behind a load balancer, replace it
+          # by the lines of docs/guides/envoy.md#behind-a-load-balancer.
+          use_remote_address: true
           # Envoy gives all denials one status. This passes on the policy's 401, as for an unknown key.
           local_reply_config:
             mappers:
@@ -41,6 +44,14 @@ static_resources:
                   - actions:
                     - request_headers: { header_name: ":method", descriptor_key: method }
                     - request_headers: { header_name: ":path", descriptor_key: path }
+                    # The action `remote_address` cannot call its entry `ip`.
+                    - &ip
+                      extension:
+                        name: ip
+                        typed_config:
+                          "@type": type.googleapis.com/envoy.extensions.rate_limit_descriptors.expr.v3.Descriptor
+                          descriptor_key: ip
+                          text: source.address
                     # For policies that read the host, a cookie or a claim. Of a header that comes twice,
                     # `request_headers` would send only the first line. An expression sends all.
                     - request_headers: { header_name: ":authority", descriptor_key: "@host" }
@@ -91,6 +102,7 @@ static_resources:
                     - request_headers: { header_name: ":method", descriptor_key: method }
                     - request_headers: { header_name: ":path", descriptor_key: path }
                     - request_headers: { header_name: ":authority", descriptor_key: "@host" }
+                    - *ip
                     - *cookie
                     - *authorization
                     - request_headers: { header_name: x-team, descriptor_key: team, skip_if_absent: true }

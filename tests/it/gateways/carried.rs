@@ -6,6 +6,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tollkeeper_testkit::{Directory, turn};
 
 use super::front::{ask, front, installed};
+use super::ingress::INGRESS;
 use super::nodes::daemon;
 use super::upstream::Upstream;
 use super::{CADDY, ENVOY, Gateway, HAPROXY, NGINX, NGINX_LUA, NGINX_NJS, TRAEFIK};
@@ -124,4 +125,4 @@ macro_rules! tests {
 }
 
 tests!(caddy: CADDY, envoy: ENVOY, haproxy: HAPROXY, traefik: TRAEFIK);
-tests!(nginx: NGINX, nginx_lua: NGINX_LUA, nginx_njs: NGINX_NJS);
+tests!(nginx: NGINX, nginx_lua: NGINX_LUA, nginx_njs: NGINX_NJS, ingress_nginx: INGRESS);

@@ -1,5 +1,6 @@
 //! Finds a gateway's program, and starts it with its example config.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -16,6 +17,9 @@ const MODULES: &str = "lib/nginx/modules";
 /// nginx's own folders for temporary files are missing, or only for root.
 const TEMPORARY: &str = "\nhttp { client_body_temp_path body; proxy_temp_path proxy; \
                          fastcgi_temp_path fastcgi; uwsgi_temp_path uwsgi; scgi_temp_path scgi;";
+
+/// The texts of a gateway's files, by their names.
+pub(super) type Files = BTreeMap<String, String>;
 
 /// A running gateway. It is killed when this is dropped. If the test fails, its log is printed.
 pub(super) struct Front {
@@ -112,10 +116,8 @@ pub(super) fn front_with(
     let folder = Directory::new(&format!("gateway-{}-{}", gateway.folder, own[0].port()));
     std::os::unix::fs::symlink(certificates("gateway"), folder.0.join("gateway")).unwrap();
     let usr = usr(program).display();
-    let files = std::fs::read_dir(format!("{ROOT}/examples/gateways/{}", gateway.folder)).unwrap();
-    let files = files.map(|entry| entry.unwrap().path()).filter(|file| file.is_file());
-    for file in files.chain(gateway.also.iter().map(|also| Path::new(ROOT).join(also))) {
-        let text = with_ports(&example(gateway, &file), &ports)
+    for (name, text) in files(gateway) {
+        let text = with_ports(&text, &ports)
             .replace(&format!("/usr/{MODULES}"), &format!("{usr}/{MODULES}"))
             .replace("\nhttp {", TEMPORARY)
             // On a slow machine, Envoy would let requests pass that the server denies too late.
@@ -124,7 +126,7 @@ pub(super) fn front_with(
             .replace("timeout: 0.1s", "timeout: 0.5s")
             .replace("timeout: 0.2s", "timeout: 0.5s");
         let text = changes.iter().fold(text, |text, (old, new)| text.replace(old, new));
-        folder.write(file.file_name().unwrap().to_str().unwrap(), &text);
+        folder.write(&name, &text);
     }
     let log = std::fs::File::create(folder.0.join("log")).unwrap();
     let arguments = gateway.arguments.iter();
@@ -151,6 +153,19 @@ pub(super) fn front_with(
         }
     });
     front
+}
+
+pub(super) fn files(gateway: &Gateway) -> Files {
+    let own = std::fs::read_dir(format!("{ROOT}/examples/gateways/{}", gateway.folder)).unwrap();
+    let own = own.map(|entry| entry.unwrap().path()).filter(|file| file.is_file());
+
+    let mut files = Files::new();
+    for file in own.chain(gateway.also.iter().map(|also| Path::new(ROOT).join(also))) {
+        let name = file.file_name().unwrap().to_str().unwrap();
+        files.insert(name.to_owned(), example(gateway, &file));
+    }
+    (gateway.prepare)(&mut files);
+    files
 }
 
 /// The text of an example's file, after the gateway's script if the file is its config.

@@ -31,7 +31,7 @@ pub(super) fn try_out(gateway: &Gateway) {
     }
 }
 
-fn burst(gateway: &Gateway, front: SocketAddr) {
+pub(super) fn burst(gateway: &Gateway, front: SocketAddr) {
     let burst = Instant::now();
     for index in 0..120 {
         let response = request(front, "t1").unwrap();
@@ -65,7 +65,7 @@ fn burst(gateway: &Gateway, front: SocketAddr) {
 }
 
 /// A key that is unknown or missing must get the policy's 401, with its header and body.
-fn refuse_unknown_keys(gateway: &Gateway, program: &Path) {
+pub(super) fn refuse_unknown_keys(gateway: &Gateway, program: &Path) {
     let text = r#"schema = 1
 [api.media]
 subject.account = ["team"]
@@ -100,7 +100,7 @@ fn release_permits_or_be_warned(gateway: &Gateway, program: &Path) {
 }
 
 /// When the server is gone, the gateway must also respect `when_unavailable = "deny"`.
-fn deny_without_server(gateway: &Gateway, program: &Path) {
+pub(super) fn deny_without_server(gateway: &Gateway, program: &Path) {
     let text = std::fs::read_to_string(format!("{ROOT}/examples/policies/media.toml")).unwrap();
     let text = text.replace(
         "bucket = \"60/min burst 120\" }",

@@ -28,9 +28,7 @@ pub(super) fn try_out(gateway: &Gateway) {
     let _turn = turn();
     let (mut fleet, upstream) = (cluster(gateway.folder, POLICY), Upstream::start());
     let front = front(gateway, &program, fleet.node(0), upstream.address);
-    if gateway.sends_address {
-        forged_headers_change_nothing(front.address);
-    }
+    forged_headers_change_nothing(front.address);
     if gateway.reports {
         failed_logins_lock_out(front.address, "before");
     }

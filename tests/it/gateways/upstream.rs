@@ -11,6 +11,7 @@ pub(super) const TOKENS: usize = 100;
 type Bodies = Arc<Mutex<Vec<Vec<u8>>>>;
 
 /// Answers `/login` with 401 and other paths with 200. At `/crash` it closes without an answer.
+/// At `/headers` it answers with the headers of the request, in lower case.
 pub(super) struct Upstream {
     pub(super) address: SocketAddr,
     bodies: Bodies,
@@ -45,12 +46,14 @@ fn serve(mut stream: &TcpStream, bodies: &Bodies) -> Option<()> {
     let mut reader = BufReader::new(stream);
     loop {
         let first = line(&mut reader)?;
-        let body = body(&mut reader);
+        let mut headers = Vec::new();
+        let body = body(&mut reader, &mut headers);
         // A request whose body breaks off has reached this server too.
         bodies.lock().unwrap().push(body.clone().unwrap_or_default());
         body?;
         let (status, text) = match first.split(' ').nth(1)? {
             "/crash" => return None,
+            "/headers" => ("200 OK", headers.join("\n")),
             "/login" => ("401 Unauthorized", "who?".to_owned()),
             "/calls" => ("200 OK", format!("{{\"total_tokens\": {TOKENS}}}")),
             _ => ("200 OK", "hello".to_owned()),
@@ -68,13 +71,14 @@ fn line(reader: &mut impl BufRead) -> Option<String> {
 }
 
 /// Reads the headers and the body of a request.
-fn body(reader: &mut impl BufRead) -> Option<Vec<u8>> {
+fn body(reader: &mut impl BufRead, headers: &mut Vec<String>) -> Option<Vec<u8>> {
     let (mut length, mut is_chunked, mut body) = (0, false, Vec::new());
     loop {
         match line(reader)?.as_str() {
             "" => break,
             "transfer-encoding: chunked" => is_chunked = true,
             header => {
+                headers.push(header.to_owned());
                 let named = header.strip_prefix("content-length: ");
                 length = named.map_or(Some(length), |text| text.parse().ok())?;
             }
