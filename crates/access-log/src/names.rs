@@ -133,6 +133,11 @@ impl Names {
             let known = KNOWN.iter().find(|(known, _)| known == name);
             let known = known.map_or("", |(_, names)| names);
             let mut usual = format!("{name} {known} {}", as_header(name));
+            if let Some((_, header)) =
+                options.headers.iter().find(|(attribute, _)| attribute == name)
+            {
+                usual = format!("{} {name}", of_header(header));
+            }
             if ["@host", "host"].contains(&&**name) {
                 usual += &format!("vhost {}", HOST_BEFORE.replace(' ', "_"));
             }
@@ -194,6 +199,16 @@ impl MeaningCache {
 /// The names that logs give a header, each followed by a space.
 fn as_header(name: &str) -> String {
     PREFIXES.map(|prefix| format!("{prefix}{name} {prefix}x{name} ")).concat()
+}
+
+/// The names that logs give a header whose whole name is known.
+fn of_header(header: &str) -> String {
+    let others = match header {
+        "user-agent" => "ua agent user_agent_original",
+        "referer" => "referrer http_referrer http_request_referer http_request_referrer",
+        _ => header.strip_prefix("x-").unwrap_or_default(),
+    };
+    PREFIXES.map(|prefix| format!("{prefix}{header} ")).concat() + others
 }
 
 fn letters(name: &[u8]) -> Vec<u8> {

@@ -28,6 +28,8 @@ pub struct Options {
     pub wanted: Vec<Wanted>,
     /// For some of [`OWN_FIELDS`], what the log calls them.
     pub renamed: Vec<(String, String)>,
+    /// For some wanted attributes, the header from which a policy takes them.
+    pub headers: Vec<(String, String)>,
     /// The format of all lines, in place of those that are recognized.
     pub pattern: Option<Pattern>,
     /// The zone of times that name none.
