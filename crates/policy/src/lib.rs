@@ -119,6 +119,9 @@ pub use runtime::identities::{
     short_hash,
 };
 pub use runtime::limit::{Limit, UnfitValue};
+pub use runtime::liveness::{
+    AddressRole, Evidence, Finding, FindingKind, Guard, NeverApplied, Occasion, Sample,
+};
 pub use runtime::name::{NAME_VALUE_BYTES_MAX, name_attributes, name_has};
 pub use runtime::overrides::{Override, Overrides};
 pub use runtime::render::{Rendered, Requester};

@@ -56,6 +56,7 @@ mod free;
 mod half_route;
 pub(crate) mod handle;
 mod kept;
+pub(crate) mod liveness;
 mod partial;
 mod partly_known;
 mod payments;

@@ -36,6 +36,20 @@ impl Test {
         self.line
     }
 
+    /// Passes the request of each step that sends one to `take`.
+    #[cfg(test)]
+    pub(crate) fn for_each_check(
+        &self,
+        take: &mut dyn FnMut(&crate::Request<'_>, &crate::Context<'_>),
+    ) {
+        let context = crate::Context { identities: Some(&self.identities), ..Default::default() };
+        for step in self.steps.iter().filter(|step| matches!(step.action, StepAction::Send { .. }))
+        {
+            let values: Vec<_> = step.values.iter().map(Option::as_deref).collect();
+            take(&crate::Request { values: &values, costs: &step.costs }, &context);
+        }
+    }
+
     /// The number of requests that it sends.
     #[cfg(any(test, fuzzing, feature = "testing"))]
     pub(crate) fn requests(&self) -> u64 {

@@ -1,0 +1,343 @@
+//! How near one request comes to a limit or a rule, and which attributes decide that.
+//!
+//! Results name attributes by their slots in the API's own handle, also for a request of a class. A
+//! set of attributes has one bit for each.
+
+use crate::maxima::SLOTS_MAX;
+use crate::runtime::charge::Context;
+use crate::runtime::handle::Handle;
+use crate::runtime::key::KeyPart;
+use crate::runtime::limit::Limit;
+use crate::runtime::matcher::{Clause, Condition, Matcher};
+use crate::runtime::request::{Facts, Request};
+use crate::runtime::sum::weighted_sum;
+use crate::runtime::values::{Choice, Values};
+use crate::text::attribute::Origin;
+use crate::text::words::{Mode, RuleEffect};
+
+const _: () = assert!(SLOTS_MAX <= u32::BITS as usize);
+
+/// Why a request was sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Occasion {
+    /// It asks for a decision.
+    Check,
+    /// It has been answered.
+    Report,
+}
+
+/// What keeps a limit or a rule from applying. A later variant is nearer to that, so the greatest
+/// of all requests is the likely cause. A `u32` is a set of attributes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Fit {
+    #[default]
+    OtherRoute,
+    ConditionLacks(u32),
+    OtherValue(u32),
+    Excepted,
+    /// The rule with this index has answered first.
+    Ruled(u16),
+    TableLacks(u32),
+    NoEntry,
+    Off,
+    KeyLacks(u32),
+    /// The request is denied for lack of them.
+    Refused(u32),
+    NoReport,
+    ReportLacks(u32),
+    OtherReport,
+    NoAmount,
+    Applies,
+}
+
+/// The attributes that a limit or a rule has looked at.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Reads {
+    pub(super) all: u32,
+    /// Those that usual requests must have, if it is to work.
+    pub(super) needed: u32,
+    /// Those that tell its counters apart.
+    pub(super) keys: u32,
+    /// Those that its tables look up, and those for which they had an entry.
+    pub(super) looked_up: u32,
+    pub(super) listed: u32,
+}
+
+/// A request under examination.
+pub(super) struct Examined<'a> {
+    pub(super) handle: &'a Handle,
+    pub(super) facts: &'a Facts<'a>,
+    pub(super) context: &'a Context<'a>,
+    pub(super) occasion: Occasion,
+    /// For each slot of the handle, the bit of its attribute.
+    pub(super) bits: [u32; SLOTS_MAX],
+    /// The attributes that have a real value.
+    pub(super) real: u32,
+    /// The rule that answers it.
+    pub(super) rule: Option<u16>,
+}
+
+/// What a matcher makes of a request.
+#[derive(Clone, Copy, Default)]
+struct Tested {
+    fit: Fit,
+    read: u32,
+    /// The attributes that must be there for a match.
+    wanted: u32,
+    /// The same, without conditions that ask for something that only odd requests may bring.
+    usual: u32,
+}
+
+impl Tested {
+    const MATCH: Self = Self { fit: Fit::Applies, read: 0, wanted: 0, usual: 0 };
+}
+
+impl Fit {
+    /// Whether the request was skipped for a missing attribute.
+    pub(super) fn is_skip(self) -> bool {
+        matches!(
+            self,
+            Self::ConditionLacks(_)
+                | Self::TableLacks(_)
+                | Self::KeyLacks(_)
+                | Self::ReportLacks(_)
+        )
+    }
+}
+
+impl Reads {
+    pub(super) fn add(&mut self, other: Self) {
+        self.all |= other.all;
+        self.needed |= other.needed;
+        self.keys |= other.keys;
+        self.looked_up |= other.looked_up;
+        self.listed |= other.listed;
+    }
+
+    fn need(&mut self, attributes: u32) {
+        self.all |= attributes;
+        self.needed |= attributes;
+    }
+}
+
+impl Examined<'_> {
+    pub(super) fn fit_of_rule(&self, index: usize, reads: &mut Reads) -> Fit {
+        let (when, unless) = &self.handle.rule_matchers[index];
+        let when = self.test(when.as_ref());
+        if let Some(earlier) = self.rule.filter(|rule| usize::from(*rule) < index) {
+            return after_rule(when.fit, earlier);
+        }
+
+        reads.all |= when.read;
+        if when.fit != Fit::Applies {
+            // Few callers have what earns a bypass.
+            if self.handle.rules[index].effect == RuleEffect::Deny {
+                reads.need(when.usual);
+            }
+            return when.fit;
+        }
+
+        let unless = self.test(Some(unless));
+        reads.all |= unless.read;
+        if unless.fit == Fit::Applies { Fit::Excepted } else { Fit::Applies }
+    }
+
+    pub(super) fn fit_of_limit(&self, limit: &Limit, reads: &mut Reads) -> Fit {
+        let on = self.test(limit.on.as_ref());
+        if on.fit == Fit::OtherRoute {
+            return on.fit;
+        }
+        if let Some(rule) = self.rule {
+            return after_rule(on.fit, rule);
+        }
+
+        let except = self.test(Some(&limit.except));
+        reads.all |= on.read | except.read;
+        match (on.fit, except.fit) {
+            (Fit::Applies, Fit::Applies) => Fit::Excepted,
+            (_, Fit::Applies) => Fit::OtherRoute,
+            (Fit::Applies, _) => self.fit_of_chosen(limit, reads),
+            (fit, _) => {
+                reads.need(on.wanted);
+                fit
+            }
+        }
+    }
+
+    /// The fit of a limit whose conditions hold, or that the caller has named.
+    pub(super) fn fit_of_chosen(&self, limit: &Limit, reads: &mut Reads) -> Fit {
+        let facts = self.facts;
+        let looked_up = self.look_up(&limit.quotas, reads);
+        let mut missing = match limit.quotas.find(facts) {
+            Ok(Some(Some(_))) => 0,
+            Ok(_) if looked_up & !self.real != 0 => return Fit::TableLacks(looked_up & !self.real),
+            Err(_) if !facts.names_tier => self.bit(limit.tier_slot),
+            _ => return Fit::NoEntry,
+        };
+        self.look_up(&limit.costs, reads);
+        for part in &limit.parts {
+            self.look_up(&part.weights, reads);
+        }
+        if limit.is_free_for(facts) {
+            return Fit::NoAmount;
+        }
+
+        for part in &limit.per {
+            let bit = part.slot().map_or(0, |slot| self.bit(slot));
+            if part.value(facts).is_err() {
+                missing |= bit & !self.real;
+            } else if !matches!(part, KeyPart::Tier { .. }) {
+                reads.keys |= bit;
+                reads.need(bit);
+            }
+        }
+        if let Some(window) = &limit.calendar {
+            let slots = window.zone.slot().into_iter().chain(window.anchor.slot());
+            reads.all |= slots.fold(0, |all, slot| all | self.bit(slot));
+        }
+
+        match limit.mode_for(facts, self.context) {
+            Mode::Off if missing == 0 => Fit::Off,
+            _ if missing == 0 => self.fit_of_amount(limit, reads),
+            // Such denials have their own count and their own warning.
+            Mode::Enforce if !limit.skip_missing => Fit::Refused(missing),
+            _ => {
+                reads.need(missing);
+                Fit::KeyLacks(missing)
+            }
+        }
+    }
+
+    fn fit_of_amount(&self, limit: &Limit, reads: &mut Reads) -> Fit {
+        if limit.counts_reports() {
+            if self.occasion == Occasion::Check {
+                return Fit::NoReport;
+            }
+            let reports = self.test(limit.reports.as_ref());
+            reads.need(reports.usual);
+            match reports.fit {
+                Fit::Applies => {}
+                Fit::ConditionLacks(attributes) => return Fit::ReportLacks(attributes),
+                _ => return Fit::OtherReport,
+            }
+        }
+
+        let amount = match self.facts.request.costs.get(usize::from(limit.meter)) {
+            _ if limit.has_weights() => weighted_sum(&limit.parts, self.facts),
+            Some(amount) => *amount,
+            None => limit.default_cost(1),
+        };
+        if amount == 0 { Fit::NoAmount } else { Fit::Applies }
+    }
+
+    /// Notes and returns the attributes by which the request passes through tables.
+    fn look_up<T>(&self, values: &Values<T>, reads: &mut Reads) -> u32 {
+        let mut looked_up = 0;
+        for choice in values.choices_for(self.facts) {
+            let (slot, is_listed) = match choice {
+                Choice::Tier { .. } => (self.handle.tier_slot, self.facts.tier.is_some()),
+                Choice::Attribute { slot, .. } => (Some(*slot), self.has_entry(values, *slot)),
+                Choice::Routes { .. } => continue,
+            };
+            let bit = slot.map_or(0, |slot| self.bit(slot));
+            looked_up |= bit;
+            if is_listed {
+                reads.listed |= bit & self.real;
+            }
+        }
+        reads.need(looked_up);
+        reads.looked_up |= looked_up & self.real;
+        looked_up
+    }
+
+    /// Whether the request would get another entry without its value in a slot.
+    fn has_entry<T>(&self, values: &Values<T>, slot: u16) -> bool {
+        let others: [_; SLOTS_MAX] = core::array::from_fn(|other| {
+            self.facts.value(other as u16).filter(|_| other != usize::from(slot))
+        });
+        let request = Request { values: &others, costs: &[] };
+        let without = Facts { request, account_slot: None, recorded: None, ..*self.facts };
+
+        let [own, general] = [self.facts, &without]
+            .map(|facts| values.find(facts).ok().flatten().map(core::ptr::from_ref));
+        own != general
+    }
+
+    /// Without a matcher, every request matches.
+    fn test(&self, matcher: Option<&Matcher>) -> Tested {
+        let Some(matcher) = matcher.filter(|matcher| !self.facts.is_in(&matcher.sets)) else {
+            return Tested::MATCH;
+        };
+
+        let mut all = Tested::default();
+        for condition in &matcher.conditions {
+            let one = self.test_condition(condition);
+            if one.fit == Fit::Applies {
+                return one;
+            }
+            all.fit = all.fit.max(one.fit);
+            all.read |= one.read;
+            all.wanted |= one.wanted;
+            all.usual |= one.usual;
+        }
+        all
+    }
+
+    fn test_condition(&self, condition: &Condition) -> Tested {
+        let mut read = 0;
+        let mut failed = 0;
+        let mut is_unusual = false;
+        for clause in &condition.tests {
+            let bit = self.slot_of(clause).map_or(0, |slot| self.bit(slot));
+            read |= bit;
+            if clause.holds(self.facts) {
+                continue;
+            }
+            if bit == 0 {
+                return Tested::default();
+            }
+            failed |= bit;
+            is_unusual |= self.asks_for_oddity(clause);
+        }
+
+        let (fit, wanted) = match failed & self.real {
+            _ if failed == 0 => return Tested { read, ..Tested::MATCH },
+            0 => (Fit::ConditionLacks(failed), failed),
+            differing => (Fit::OtherValue(differing), differing),
+        };
+        Tested { fit, read: wanted, wanted, usual: if is_unusual { 0 } else { wanted } }
+    }
+
+    /// Whether a clause only asks that an attribute is there, or looks into the query.
+    fn asks_for_oddity(&self, clause: &Clause) -> bool {
+        let (Clause::Attribute(slot, patterns) | Clause::Claim(slot, patterns)) = clause else {
+            return false;
+        };
+        patterns.iter().any(|pattern| pattern.holds(b"") && pattern.holds(b"?"))
+            || matches!(self.handle.origin(usize::from(*slot)), Some(Origin::Query(_)))
+    }
+
+    fn slot_of(&self, clause: &Clause) -> Option<u16> {
+        match clause {
+            Clause::Attribute(slot, _)
+            | Clause::Address(slot, _)
+            | Clause::Claim(slot, _)
+            | Clause::Lacks(slot) => Some(*slot),
+            Clause::Tier(_) | Clause::LacksTier => self.handle.tier_slot,
+            Clause::Routes(_) | Clause::Method(_) | Clause::Path(_) | Clause::Limits(_) => None,
+        }
+    }
+
+    fn bit(&self, slot: u16) -> u32 {
+        self.bits.get(usize::from(slot)).copied().unwrap_or(0)
+    }
+}
+
+/// The fit of a condition for a request that a rule has answered before.
+fn after_rule(fit: Fit, rule: u16) -> Fit {
+    match fit {
+        Fit::Applies => Fit::Ruled(rule),
+        Fit::ConditionLacks(_) => Fit::OtherRoute,
+        other => other,
+    }
+}

@@ -1,0 +1,151 @@
+//! What requests have brought: their attributes, their routes and their clients' addresses. All of it
+//! has a fixed size.
+
+use core::hash::Hasher;
+use core::net::IpAddr;
+use std::hash::DefaultHasher;
+
+use crate::text::attribute::Origin;
+
+use super::stand_in::STAND_IN_BYTES_MAX;
+use super::streak::Streak;
+
+/// A balancer has at most this many addresses.
+const PROXIES_MAX: usize = 16;
+
+/// A balancer usually has an address in each of up to three zones.
+const ZONES_MAX: usize = 3;
+
+/// What is known about the address that counts as a request's client.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum AddressRole {
+    /// Nothing speaks against a client.
+    #[default]
+    Client,
+    /// The operator has named it as a proxy.
+    Trusted,
+    /// It is not trusted, but says that it forwards for several others.
+    Relay,
+}
+
+/// The values of one attribute.
+#[derive(Clone, Default)]
+pub(super) struct SeenAttribute {
+    pub(super) name: Box<str>,
+    pub(super) origin: Option<Origin>,
+    /// A request is bad if the attribute was read, and had no real value.
+    pub(super) absence: Streak,
+    /// The first stand-in since the last real value.
+    pub(super) stand_in: Option<Excerpt>,
+    pub(super) values: u64,
+    pub(super) varies: bool,
+    /// A value may be a secret, so only its hash is kept.
+    first_hash: Option<u64>,
+}
+
+/// The beginning of a value.
+#[derive(Clone, Copy)]
+pub(super) struct Excerpt {
+    bytes: [u8; STAND_IN_BYTES_MAX],
+    length: usize,
+}
+
+/// What all values so far begin with.
+#[derive(Clone, Default)]
+pub(super) struct CommonStart {
+    pub(super) start: Option<Excerpt>,
+    /// Whether some value goes on after that.
+    pub(super) is_partial: bool,
+    pub(super) values: u64,
+}
+
+/// The addresses of clients.
+#[derive(Clone, Default)]
+pub(super) struct SeenClients {
+    /// A request is bad if its client is a proxy.
+    pub(super) proxied: Streak,
+    /// The first proxies of that streak.
+    pub(super) proxies: [Option<(IpAddr, AddressRole)>; PROXIES_MAX],
+    /// The first addresses that were taken for clients. A relay is known only after some requests.
+    first_clients: [Option<IpAddr>; PROXIES_MAX],
+    pub(super) has_address: bool,
+}
+
+impl SeenAttribute {
+    pub(super) fn new(name: &str, origin: Option<&Origin>) -> Self {
+        Self { name: name.into(), origin: origin.cloned(), ..Self::default() }
+    }
+
+    pub(super) fn note_value(&mut self, value: &[u8]) {
+        self.values += 1;
+        self.stand_in = None;
+        if !self.varies {
+            let mut hasher = DefaultHasher::new();
+            hasher.write(value);
+            let hash = hasher.finish();
+            self.varies = *self.first_hash.get_or_insert(hash) != hash;
+        }
+    }
+}
+
+impl Excerpt {
+    pub(super) fn new(value: &[u8]) -> Self {
+        let length = value.len().min(STAND_IN_BYTES_MAX);
+        let mut bytes = [0; STAND_IN_BYTES_MAX];
+        bytes[..length].copy_from_slice(&value[..length]);
+        Self { bytes, length }
+    }
+
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes[..self.length]
+    }
+}
+
+impl CommonStart {
+    pub(super) fn note(&mut self, value: &[u8]) {
+        let start = self.start.get_or_insert_with(|| Excerpt::new(value));
+        let common = start.bytes().iter().zip(value).take_while(|(a, b)| a == b).count();
+        self.is_partial |= common < start.length.max(value.len());
+        start.length = common;
+        self.values += 1;
+    }
+}
+
+impl SeenClients {
+    pub(super) fn note_client(&mut self, address: IpAddr, now: u64) {
+        self.proxied.note_good(now);
+        self.proxies = [None; PROXIES_MAX];
+        insert(&mut self.first_clients, address);
+    }
+
+    pub(super) fn note_proxy(&mut self, address: IpAddr, role: AddressRole, now: u64) {
+        self.proxied.note_bad(now);
+        insert(&mut self.proxies, (address, role));
+    }
+
+    /// The first client, if all clients so far may be one balancer in a private network.
+    pub(super) fn likely_balancer(&self) -> Option<IpAddr> {
+        let are_private = self.first_clients.iter().flatten().all(|address| match address {
+            IpAddr::V4(address) => address.is_private() || address.is_loopback(),
+            IpAddr::V6(address) => address.is_unique_local() || address.is_loopback(),
+        });
+        self.first_clients[0].filter(|_| are_private && self.first_clients[ZONES_MAX].is_none())
+    }
+
+    /// Starts anew if all clients so far have turned out to be proxies.
+    pub(super) fn revise(&mut self, role_of: &dyn Fn(IpAddr) -> AddressRole) {
+        let mut clients = self.first_clients.iter().flatten();
+        if let [Some(_), .., None] = self.first_clients
+            && clients.all(|client| role_of(*client) != AddressRole::Client)
+        {
+            *self = Self { has_address: true, ..Self::default() };
+        }
+    }
+}
+
+/// Adds an item to a set, unless that is full.
+fn insert<T: Copy + PartialEq>(set: &mut [Option<T>], item: T) {
+    if let Some(place) = set.iter_mut().find(|place| place.is_none_or(|known| known == item)) {
+        *place = Some(item);
+    }
+}

@@ -1,0 +1,138 @@
+//! Decides when bad requests in a row are evidence of a mistake. Times are seconds.
+
+/// A streak is evidence with this many requests, once it is this old.
+pub(super) const REQUESTS_MIN: u64 = 50;
+const SECONDS_MIN: u64 = 10;
+
+/// Under light traffic, fewer requests are enough if they are spread over this time.
+pub(super) const FEW_REQUESTS_MIN: u64 = 20;
+const FEW_SECONDS_MIN: u64 = 40;
+
+/// After good requests, a streak must last this long.
+const AGAIN_SECONDS_MIN: u64 = 60;
+
+/// Good requests were usual if there were this many for each bad one.
+const USUAL_RATIO: u64 = 4;
+
+/// So few good requests may have been trials by hand.
+const TRIALS_MAX: u64 = 5;
+
+/// A streak is no evidence any more if it has not grown for this long.
+const IDLE_SECONDS_MAX: u64 = 600;
+
+/// The bad requests since the last good one.
+#[derive(Clone, Default)]
+pub(super) struct Streak {
+    good: Stretch,
+    bad: Stretch,
+    /// The requests of earlier streaks that were no evidence.
+    scattered: u64,
+}
+
+/// Some requests, with the times of the first and the last.
+#[derive(Clone, Copy, Default)]
+struct Stretch {
+    requests: u64,
+    first_at: u64,
+    last_at: u64,
+}
+
+impl Streak {
+    pub(super) fn note_good(&mut self, now: u64) {
+        if self.has_been_good() && !self.is_evidence(now) {
+            self.scattered += self.bad.requests;
+        }
+        self.bad = Stretch::default();
+        self.good.add(now);
+    }
+
+    pub(super) fn note_bad(&mut self, now: u64) {
+        self.bad.add(now);
+    }
+
+    pub(super) fn has_been_good(&self) -> bool {
+        self.good.requests > 0
+    }
+
+    /// Whether it is evidence, or would be without a few good requests, such as an operator's own.
+    pub(super) fn is_suspect(&self, now: u64) -> bool {
+        let alone = Self { bad: self.bad, ..Self::default() };
+        self.is_evidence(now) || self.good.requests <= TRIALS_MAX && alone.is_evidence(now)
+    }
+
+    pub(super) fn is_evidence(&self, now: u64) -> bool {
+        let Self { good, bad, scattered } = *self;
+        if bad.requests < FEW_REQUESTS_MIN || now >= bad.last_at + IDLE_SECONDS_MAX {
+            return false;
+        }
+        if !self.has_been_good() {
+            return bad.seconds() >= FEW_SECONDS_MIN
+                || bad.requests >= REQUESTS_MIN && now >= bad.first_at + SECONDS_MIN;
+        }
+
+        let was_usual = good.requests >= REQUESTS_MIN.max(scattered.saturating_mul(USUAL_RATIO));
+        // At night the good requests end too, but no bad ones take their place.
+        let has_replaced_them = bad.hourly() >= good.hourly() / 2;
+        let is_long = bad.requests >= REQUESTS_MIN && bad.seconds() >= AGAIN_SECONDS_MIN;
+        was_usual && has_replaced_them && is_long
+    }
+}
+
+impl Stretch {
+    fn add(&mut self, now: u64) {
+        if self.requests == 0 {
+            self.first_at = now;
+        }
+        self.requests += 1;
+        self.last_at = now;
+    }
+
+    fn seconds(self) -> u64 {
+        self.last_at.saturating_sub(self.first_at)
+    }
+
+    fn hourly(self) -> u64 {
+        self.requests.saturating_mul(3600) / (self.seconds() + 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The first and the last second with evidence, given the good and the bad requests of each.
+    fn evidence(requests: fn(u64) -> [u64; 2]) -> Option<[u64; 2]> {
+        let mut streak = Streak::default();
+        let mut seconds = Vec::new();
+        for now in 0..2000 {
+            let [good, bad] = requests(now);
+            (0..good).for_each(|_| streak.note_good(now));
+            (0..bad).for_each(|_| streak.note_bad(now));
+            seconds.extend(streak.is_evidence(now).then_some(now));
+        }
+        Some([*seconds.first()?, *seconds.last()?])
+    }
+
+    #[test]
+    fn evidence_needs_requests_and_time_and_ends_with_its_cause() {
+        assert_eq!(evidence(|now| [u64::from(now == 30), 10]), Some([10, 29]));
+        assert_eq!(evidence(|now| [0, now % 2]), Some([41, 1999]));
+        assert_eq!(evidence(|now| [0, 50 * u64::from(now == 0)]), Some([10, 599]));
+        assert_eq!(evidence(|now| [0, 49 * u64::from(now == 0)]), None);
+    }
+
+    #[test]
+    fn after_a_trial_by_hand_a_streak_is_only_suspect() {
+        let mut streak = Streak::default();
+        streak.note_good(0);
+        (0..100).for_each(|now| streak.note_bad(now));
+        assert!(streak.is_suspect(100) && !streak.is_evidence(100));
+    }
+
+    #[test]
+    fn good_requests_that_turn_bad_are_evidence_but_not_those_that_are_rare_or_end() {
+        assert_eq!(evidence(|now| if now < 100 { [9, 1] } else { [0, 10] }), Some([159, 1999]));
+        assert_eq!(evidence(|now| if now < 100 { [9, 1] } else { [0, 1] }), None);
+        assert_eq!(evidence(|now| [u64::from(now % 500 < 100), 10]), None);
+    }
+}
