@@ -349,6 +349,24 @@ tests:
       - *quiet
       - <<: *firing
         exp_samples: [{labels: '{alertname="TollkeeperCostsDropped"}', value: 1}]
+  # An attribute does not arrive for a few minutes, and later for good.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_api_alarm{api="a",alarm="no_attribute"}', values: 0x2 1x3 0x3 1x19}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperAttributeNeverArrives"}', value: 1}]
+  # A balancer hides its clients for a few minutes, and later for good.
+  - interval: 1m
+    input_series:
+      - *up
+      - {series: 'tollkeeper_api_alarm{api="a",alarm="proxy_as_client"}', values: 0x2 1x3 0x3 1x19}
+    promql_expr_test:
+      - *quiet
+      - <<: *firing
+        exp_samples: [{labels: '{alertname="TollkeeperProxyCountsAsClient"}', value: 1}]
   # One node gets the checks and another the reports, until these stop.
   - interval: 1m
     input_series:

@@ -106,6 +106,20 @@ groups:
         annotations:
           summary: A gateway sends the tokens of {{ $labels.api }} after each call, and a limit drops them. Give it `charge = "debt"`.
           runbook_url: docs/operating/troubleshooting.md#limits-that-deny-nothing
+      - alert: TollkeeperAttributeNeverArrives
+        expr: max by (job, api) (tollkeeper_api_alarm{alarm="no_attribute"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A limit or rule of {{ $labels.api }} needs an attribute that does not arrive. `tollkeeper status` names it.
+          runbook_url: docs/operating/dead-limits.md#alarms
+      - alert: TollkeeperProxyCountsAsClient
+        expr: max by (job, api) (tollkeeper_api_alarm{alarm="proxy_as_client"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A proxy counts as the client of all requests to {{ $labels.api }}. Check X-Forwarded-For and --http-trusted.
+          runbook_url: docs/operating/dead-limits.md#alarms
       - alert: TollkeeperSevereAlarm
         expr: tollkeeper_cluster_alarm{alarm=~"log_full|diverged"} == 1
         labels: {severity: critical}

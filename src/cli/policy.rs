@@ -589,8 +589,13 @@ fn apply(path: &Path, is_strict: bool, node: &AdminClient) -> ExitCode {
     let files = files.into_iter().map(|(name, text)| PolicyFile { name, text }).collect();
     let body = PolicyFiles { origin: path.display().to_string(), files };
     let answer: Answer<PolicyApplied> = node.post_within("/v1/policy", &body, APPLY_TIME_MAX);
-    if let Ok((PolicyApplied { warning: Some(warning), .. }, _)) = &answer {
-        warn(warning);
+    if let Ok((PolicyApplied { warning, warnings, .. }, _)) = &answer {
+        if let Some(warning) = warning {
+            warn(warning);
+        }
+        for warning in warnings {
+            _ = writeln!(io::stderr().lock(), "warning: {}", printable(warning));
+        }
     }
     node.show(answer, |PolicyApplied { version, .. }| {
         format!("policy {version} is in force at all nodes that the leader can reach")

@@ -5,17 +5,19 @@ use std::process::ExitCode;
 use clap::Args;
 
 use crate::admin::bodies::{
-    CertificateStatus, CountAndRate, LimitStatus, MissingAttribute, Status, Used,
+    CertificateStatus, CountAndRate, IdleGuard, LimitStatus, MissingAttribute, RuleStatus, Status,
+    Used,
 };
 use crate::admin::words::bytes;
 use crate::policy::printable;
 use crate::tls::EXPIRY_NOTICE;
 
 use super::http::AdminClient;
-use super::text::{count, table};
+use super::text::{count, dash, table};
 
 /// Shows a server's policy, connections, and rates over the last ten seconds. Then shows for each
-/// limit how many counters it has, how many it may have, and its denials.
+/// limit how many counters it has, how many it may have, its denials, and the requests that it
+/// matched or skipped. Ends with the limits and rules that never applied, and the likely cause.
 ///
 /// Exits 0, or 2 on an error.
 #[derive(Args)]
@@ -83,19 +85,50 @@ fn as_text(status: &Status) -> String {
         text += &format!("memory       {now} of {max}{node} · budget {budget}, by {source}\n");
     }
     text.extend(status.certificates.iter().map(expiry));
-    text.extend(status.alarms.iter().map(|alarm| format!("alarm        {}\n", printable(alarm))));
-    let mut rows =
-        vec![["api", "limit", "kind", "mode", "keys", "most", "denials"].map(str::to_owned)];
+    for (label, sentences) in
+        [("alarm", &status.alarms), ("warning", &status.warnings), ("note", &status.notes)]
+    {
+        text.extend(sentences.iter().map(|line| format!("{label:<13}{}\n", printable(line))));
+    }
+
+    text.extend([limits(status), rules(status), never_applied(status)]);
+    text.truncate(text.trim_end().len());
+    text
+}
+
+fn limits(status: &Status) -> String {
+    let headings =
+        ["api", "limit", "kind", "mode", "keys", "most", "denials", "matched", "skipped"];
+    let mut rows = vec![headings.map(str::to_owned)];
     rows.extend(status.limits.iter().map(row));
     let Used { now, max } = status.inline_keys;
     if now > 0 {
         let [now, max] = [now, max].map(|keys| keys.to_string());
-        rows.push(["inline", "-", "-", "-", &now, &max, "-"].map(str::to_owned));
+        rows.push(["inline", "-", "-", "-", &now, &max, "-", "-", "-"].map(str::to_owned));
     }
-    text.push('\n');
-    text.push_str(&table(&rows, &[4, 5, 6]));
-    text.truncate(text.trim_end().len());
-    text
+    format!("\n{}", table(&rows, &[4, 5, 6, 7, 8]))
+}
+
+fn rules(status: &Status) -> String {
+    if status.rules.is_empty() {
+        return String::new();
+    }
+    let mut rows = vec![["api", "rule", "effect", "matched", "skipped"].map(str::to_owned)];
+    for RuleStatus { api, name, effect, matched, skipped } in status.rules.iter().cloned() {
+        rows.push([api, name, effect, matched.to_string(), skipped.to_string()]);
+    }
+    format!("\n{}", table(&rows, &[3, 4]))
+}
+
+fn never_applied(status: &Status) -> String {
+    if status.never_applied.is_empty() {
+        return String::new();
+    }
+    let mut rows = vec![["api", "never applied at this node", "likely cause"].map(str::to_owned)];
+    for IdleGuard { api, kind, name, cause, .. } in status.never_applied.iter().cloned() {
+        rows.push([api, format!("{kind} {name}"), cause]);
+    }
+    format!("\n{}", table(&rows, &[]))
 }
 
 fn phase(status: &Status) -> &'static str {
@@ -129,7 +162,7 @@ fn expiry(certificate: &CertificateStatus) -> String {
     }
 }
 
-fn row(limit: &LimitStatus) -> [String; 7] {
+fn row(limit: &LimitStatus) -> [String; 9] {
     let name = match &limit.window {
         None => limit.name.clone(),
         Some(window) => format!("{}.{window}", limit.name),
@@ -142,6 +175,8 @@ fn row(limit: &LimitStatus) -> [String; 7] {
         limit.keys.to_string(),
         limit.keys_max.to_string(),
         limit.denials.to_string(),
+        dash(limit.matched.as_ref()),
+        dash(limit.skipped.as_ref()),
     ]
 }
 
@@ -187,6 +222,8 @@ mod tests {
             keys,
             keys_max: 800,
             denials,
+            matched: Some(denials + 1),
+            skipped: Some(0),
         };
         let status = Status {
             version: "0.1.0".into(),
@@ -222,6 +259,22 @@ mod tests {
                 age_seconds: 3.4,
             }],
             alarms: Vec::new(),
+            warnings: Vec::new(),
+            notes: Vec::new(),
+            rules: vec![RuleStatus {
+                api: "media".into(),
+                name: "bots".into(),
+                effect: "deny".into(),
+                matched: 0,
+                skipped: 121,
+            }],
+            never_applied: vec![IdleGuard {
+                api: "media".into(),
+                kind: "deny".into(),
+                name: "bots".into(),
+                skipped: 121,
+                cause: "its requests lack `agent`".into(),
+            }],
             wrong_tokens: 3,
             connections: Used { now: 1, max: 10_000 },
             certificates: [("tls.crt", 90_061.0), ("ca.crt", 3e8)]
@@ -243,9 +296,15 @@ denials      131 · 0.1 a second
 connections  1 of 10000 · 3 wrong tokens refused
 certificates tls.crt expires in 1 d 1 h
 
-api    limit        kind    mode     keys  most  denials
-media  images_post  bucket  enforce    12   800        1
-media  read.day     bucket  enforce     1   800      120";
+api    limit        kind    mode     keys  most  denials  matched  skipped
+media  images_post  bucket  enforce    12   800        1        2        0
+media  read.day     bucket  enforce     1   800      120      121        0
+
+api    rule  effect  matched  skipped
+media  bots  deny          0      121
+
+api    never applied at this node  likely cause
+media  deny bots                   its requests lack `agent`";
         assert_eq!(as_text(&status), expected);
         assert!(as_text(&Status { starting: true, ..status }).contains(" 12 s · starting: "));
     }

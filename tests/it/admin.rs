@@ -403,7 +403,7 @@ fn status_shows_a_summary_or_that_the_server_cannot_be_reached() {
     }
     let images = text.lines().find(|line| line.contains("images_post")).unwrap();
     let cells: Vec<&str> = images.split_whitespace().collect();
-    assert_eq!(cells, ["media", "images_post", "bucket", "enforce", "1", "800", "1"]);
+    assert_eq!(cells, ["media", "images_post", "bucket", "enforce", "1", "800", "1", "4", "0"]);
 
     let found = status(&["--json"]).json().remove(0);
     assert_eq!((&found["checks"]["total"], &found["denials"]["total"]), (&json!(4), &json!(1)));

@@ -51,6 +51,7 @@ mod large_policy;
 mod ledger;
 mod lifecycle;
 mod links;
+mod liveness;
 mod log;
 mod manual;
 mod media;

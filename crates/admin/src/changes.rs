@@ -332,9 +332,11 @@ pub(super) fn respond_made(made: ChangeResult) -> HttpResponse {
             respond_json(&Removed { api: None, removed: principal(removed), note: None })
         }
         ChangeResult::Batch(_) | ChangeResult::Credits(_) => respond_json(&Map::new()),
-        ChangeResult::Policy(to) => {
-            respond_json(&PolicyApplied { version: version_text(to), warning: None })
-        }
+        ChangeResult::Policy(to) => respond_json(&PolicyApplied {
+            version: version_text(to),
+            warning: None,
+            warnings: Vec::new(),
+        }),
     }
 }
 

@@ -221,7 +221,8 @@ pub(super) async fn set_policy(port: &AdminPort, request: HttpRequest) -> HttpRe
     let made = made?.map_err(|error| refused(error.to_string()))?;
     let ChangeResult::Policy(version) = made else { return Ok(respond_made(made)) };
     let warning = port.service.storage_warning().map(str::to_owned);
-    Ok(respond_json(&PolicyApplied { version: version_text(version), warning }))
+    let warnings = port.service.forward_auth_warnings();
+    Ok(respond_json(&PolicyApplied { version: version_text(version), warning, warnings }))
 }
 
 #[cfg(test)]

@@ -103,7 +103,7 @@ fn id_stats(service: &Service) -> [u64; 4] {
 }
 
 /// Rules with the same name share one count, so each name is listed once.
-fn rule_stats(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleStats> {
+pub(super) fn rule_stats(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleStats> {
     let mut stats = Vec::new();
     let mut listed = HashSet::new();
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
@@ -115,7 +115,8 @@ fn rule_stats(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleStats> {
         let title = rule.title();
         if listed.insert((api, effect, title.clone())) {
             let checks = service.cells().sum(|worker| worker.rule(rule.number));
-            stats.push(RuleStats { api: api.to_owned(), effect, rule: title, checks });
+            let skipped = service.cells().sum(|worker| worker.rule_skips(rule.number));
+            stats.push(RuleStats { api: api.to_owned(), effect, rule: title, checks, skipped });
         }
     }
     stats
@@ -191,6 +192,7 @@ fn limit_stats(service: &Service, api: &str, limit: String, id: LimitId) -> Limi
         units: cells.sum(|worker| &worker.limit(id.0).units),
         keys: service.state().table().keys_of(id),
         refused_keys: service.refused_keys(id),
+        skipped: cells.sum(|worker| worker.limit_skips(id.0)),
     }
 }
 

@@ -4,15 +4,15 @@ use std::sync::atomic::Ordering;
 
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::time::UtcTime;
-use tollkeeper_platform::metrics::cells::Protocol;
+use tollkeeper_platform::metrics::cells::{OutcomeLabel, Protocol};
 use tollkeeper_policy::version_text;
-use tollkeeper_service::{Service, default_limit_keys_max};
+use tollkeeper_service::{LoadedPolicy, Service, default_limit_keys_max};
 
 use super::bodies::{
     CertificateStatus, LimitStatus, MemoryStatus, MissingAttribute, PolicyStatus, ReloadFailure,
-    Status, Used,
+    RuleStatus, Status, Used,
 };
-use super::stats::missing_attributes;
+use super::stats::{missing_attributes, rule_stats};
 use super::vitals::{Vitals, VitalsSample};
 
 impl Status {
@@ -24,16 +24,7 @@ impl Status {
         let share = default_limit_keys_max(usage.keys_max);
         let [checks, denials] = vitals.rates(VitalsSample::take(service));
 
-        let limits = loaded.policy.limits().iter().map(|limit| LimitStatus {
-            api: limit.api.to_string(),
-            name: limit.name.to_string(),
-            window: (!limit.window.is_empty()).then(|| limit.window.to_string()),
-            kind: limit.kind.name().to_owned(),
-            mode: limit.mode.name().to_owned(),
-            keys: service.state().table().keys_of(limit.id),
-            keys_max: limit.keys_max.unwrap_or(share),
-            denials: service.cells().sum(|worker| &worker.limit(limit.id.0).deny),
-        });
+        let liveness = service.liveness();
         let missing = missing_attributes(service, &loaded).filter_map(|(api, slot, denials)| {
             let last = service.denials().last_missing(slot.number).filter(|_| denials > 0)?;
             let age_seconds = now.time.since(last).get() as f64 / 1e9;
@@ -64,7 +55,8 @@ impl Status {
                 identities: loaded.identities.count() as u64,
             },
             apis: loaded.policy.apis().map(str::to_owned).collect(),
-            limits: limits.collect(),
+            limits: limits(service, &loaded, share),
+            rules: rules(service, &loaded),
             inline_keys: Used { now: service.state().table().keys_of(LimitId::INLINE), max: share },
             keys: Used { now: usage.keys, max: usage.keys_max },
             table_bytes: usage.bytes,
@@ -79,11 +71,62 @@ impl Status {
             denials,
             missing: missing.collect(),
             alarms: service.alarms(),
+            warnings: service.forward_auth_warnings(),
+            notes: liveness
+                .iter()
+                .flat_map(|api| api.notes.clone())
+                .chain(unasked_apis(service, &loaded))
+                .collect(),
+            never_applied: liveness.into_iter().flat_map(|api| api.never_applied).collect(),
             wrong_tokens: service.cells().sum(|worker| &worker.wrong_tokens),
             connections: Used { now: binary.open(), max: binary.max() },
             certificates: certificates(vitals, now.utc),
         }
     }
+}
+
+/// A limit without its own maximum may have `share` counters.
+fn limits(service: &Service, loaded: &LoadedPolicy, share: u64) -> Vec<LimitStatus> {
+    let limits = loaded.policy.limits().iter().map(|limit| LimitStatus {
+        api: limit.api.to_string(),
+        name: limit.name.to_string(),
+        window: (!limit.window.is_empty()).then(|| limit.window.to_string()),
+        kind: limit.kind.name().to_owned(),
+        mode: limit.mode.name().to_owned(),
+        keys: service.state().table().keys_of(limit.id),
+        keys_max: limit.keys_max.unwrap_or(share),
+        denials: service.cells().sum(|worker| &worker.limit(limit.id.0).deny),
+        matched: Some(service.cells().matched(limit.id.0)),
+        skipped: Some(service.cells().sum(|worker| worker.limit_skips(limit.id.0))),
+    });
+    limits.collect()
+}
+
+/// A note about the APIs without any check, if others have some. A gateway may name the wrong one.
+fn unasked_apis(service: &Service, loaded: &LoadedPolicy) -> Option<String> {
+    let mut unasked = Vec::new();
+    for (name, number) in loaded.apis() {
+        if OutcomeLabel::ALL.into_iter().all(|outcome| service.cells().checks(number, outcome) == 0)
+        {
+            unasked.push(name);
+        }
+    }
+
+    let is_odd = !unasked.is_empty() && unasked.len() < loaded.apis().count();
+    is_odd.then(|| {
+        format!("this node has had no check for `{}`, but for other APIs", unasked.join("` or `"))
+    })
+}
+
+fn rules(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleStatus> {
+    let rules = rule_stats(service, loaded).into_iter().map(|rule| RuleStatus {
+        api: rule.api,
+        name: rule.rule,
+        effect: rule.effect.to_owned(),
+        matched: rule.checks,
+        skipped: rule.skipped,
+    });
+    rules.collect()
 }
 
 /// How long each certificate is still valid. The time is negative for one that has expired.

@@ -111,11 +111,19 @@ pub(super) fn log_unserved(service: &Service) {
 /// Writes the lines that are due about APIs whose limits deny nothing, and about local answers. Call it
 /// once a second.
 pub(super) fn log_warnings_of_checks(service: &Service) {
+    log_forward_auth_warnings(service);
     for warning in service.look_for_api_alarms() {
         logging::warn!("{warning}");
     }
     if let Some([allowed, denied]) = service.look_for_local_answers() {
         logging::warn!(allowed, denied, "{LOCAL_ANSWERS}");
+    }
+}
+
+/// Says once for each policy where the settings of forward-auth do not fit it.
+pub(super) fn log_forward_auth_warnings(service: &Service) {
+    for warning in service.new_forward_auth_warnings() {
+        logging::warn!("{warning}");
     }
 }
 
@@ -168,6 +176,7 @@ fn log_warnings(policy: &Policy) {
 /// Logs what a new policy changes, and which overrides do not fit it.
 fn log_policy(service: &Service, old: &Policy, new: &Policy) {
     log_warnings(new);
+    log_forward_auth_warnings(service);
     let changes = diff(old, new);
     for change in changes.iter().take(CHANGES_MAX) {
         let line: String = change.to_string().chars().take(CHANGE_CHARS_MAX).collect();

@@ -15,7 +15,7 @@ use tollkeeper_service::Service;
 
 use crate::certificates::Setup;
 use crate::config::{Config, PortAddress};
-use crate::{StartError, redis_nodes};
+use crate::{StartError, log, redis_nodes};
 
 /// Frontends that serve their ports, and that stop together.
 pub(crate) struct RunningFrontends {
@@ -125,6 +125,10 @@ fn open_http(
     let forwarded = api::Forwarded::parse(&config.http_trusted, &config.http_headers);
     let forwarded = forwarded.map_err(|error| StartError::Http(error.to_string()))?;
     let Some(address) = &config.http else { return Ok(None) };
+    if !config.http_trusted.is_empty() || address.socket.is_some() {
+        service.watch_forward_auth(forwarded.watched());
+        log::log_forward_auth_warnings(service);
+    }
     if let Some(hold) = config.http_hold {
         service.set_http_hold_max(Nanos::from_millis(hold.as_millis() as u64));
     }

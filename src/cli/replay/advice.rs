@@ -3,6 +3,7 @@
 use crate::access_log::Gateway;
 
 use super::gaps::DURATION;
+use super::inputs::Log;
 
 const NGINX_FORMAT: &str = r#"$remote_addr - $remote_user [$time_local] "$request" $status $body_bytes_sent "$http_referer" "$http_user_agent""#;
 
@@ -12,9 +13,13 @@ const APACHE_FORMAT: &str = r#"%h %l %u %t \"%r\" %>s %b \"%{Referer}i\" \"%{Use
 const HAPROXY_FORMAT: &str = "%ci:%cp [%tr] %ft %b/%s %TR/%Tw/%Tc/%Tr/%Ta %ST %B %CC %CS %tsc \
                               %ac/%fc/%bc/%sc/%rc %sq/%bq %hr %hs %{+Q}r";
 
-/// The header that usually has an attribute: `X-Api-Key`, or `Cookie` for `@cookie`.
-fn header(name: &str) -> String {
-    let words = name.strip_prefix('@').map_or(format!("x-{name}"), str::to_owned);
+/// The header that the policy names for an attribute, or else the usual one:
+/// `X-Api-Key`, or `Cookie` for `@cookie`.
+fn header(log: &Log, name: &str) -> String {
+    let words = match log.headers.iter().find(|(attribute, _)| attribute == name) {
+        Some((_, header)) => header.clone(),
+        None => name.strip_prefix('@').map_or(format!("x-{name}"), str::to_owned),
+    };
     let capitalized = |word: &str| {
         word.split_at_checked(1).map_or(String::new(), |(first, rest)| first.to_uppercase() + rest)
     };
@@ -22,15 +27,18 @@ fn header(name: &str) -> String {
 }
 
 /// For each gateway, the lines that log these fields, and times to the millisecond.
-pub(super) fn lines(gateways: &[Gateway], fields: &[String]) -> Vec<String> {
-    gateways.iter().flat_map(|gateway| of_gateway(*gateway, fields)).collect()
+pub(super) fn lines(log: &Log, fields: &[String]) -> Vec<String> {
+    log.survey.gateways.iter().flat_map(|gateway| of_gateway(*gateway, log, fields)).collect()
 }
 
-fn of_gateway(gateway: Gateway, fields: &[String]) -> Vec<String> {
+fn of_gateway(gateway: Gateway, log: &Log, fields: &[String]) -> Vec<String> {
     let headers =
         fields.iter().filter(|name| !["ip", "path", "status", DURATION].contains(&name.as_str()));
     let each = |write: fn(&str, &str) -> String| -> Vec<String> {
-        headers.clone().map(|name| write(name.trim_start_matches('@'), &header(name))).collect()
+        headers
+            .clone()
+            .map(|name| write(name.trim_start_matches('@'), &header(log, name)))
+            .collect()
     };
     let nginx = each(|name, header| {
         format!(" {name}=\"$http_{}\"", header.to_lowercase().replace('-', "_"))

@@ -41,7 +41,7 @@ pub(super) fn find(probe: Run<'_>, per: &[String], log: &Log) -> Result<String, 
     let lowest = all.clone().find(|(rate, found)| found.nobody.units <= *rate * REFILL_SECONDS_MAX);
     let Some((rate, found)) = lowest.or(all.next_back()) else {
         let lacking: Vec<String> = runs[0].lacking().map(str::to_owned).collect();
-        let mut lines = advice::lines(&survey.gateways, &lacking);
+        let mut lines = advice::lines(log, &lacking);
         lines.extend(warnings::hints(&log.files, survey));
         let advice = advice::indented(&lines);
         return Err(ReplayError::NoCustomers { attributes: per.join("` and `"), advice });

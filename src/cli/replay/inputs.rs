@@ -14,7 +14,9 @@ use crate::cli::text::printable;
 use crate::cli::warn;
 use crate::engine::key::Seed;
 use crate::node;
-use crate::policy::{Handle, Identities, OverrideIndex, OverrideRecords, Policy, TrustedProxies};
+use crate::policy::{
+    Handle, Identities, Origin, OverrideIndex, OverrideRecords, Policy, TrustedProxies,
+};
 
 use super::{Replay, ReplayError, gaps, reading, warnings};
 
@@ -29,6 +31,8 @@ pub(super) struct Log {
     pub(super) files: Vec<String>,
     /// The values of each request.
     pub(super) wanted: Vec<Wanted>,
+    /// See [`Options::headers`].
+    pub(super) headers: Vec<(String, String)>,
     pub(super) sorted: Sorted,
     pub(super) survey: Survey,
     /// Whether the user has named proxies.
@@ -131,6 +135,7 @@ fn options(arguments: &Replay, apis: &[&Handle]) -> Result<Options, ReplayError>
     }
     Ok(Options {
         wanted: all,
+        headers: declared_headers(apis),
         renamed: OWN_FIELDS
             .into_iter()
             .filter_map(|name| Some((name.to_owned(), field(name)?.to_owned())))
@@ -141,6 +146,18 @@ fn options(arguments: &Replay, apis: &[&Handle]) -> Result<Options, ReplayError>
         trusted: TrustedProxies(arguments.trusted.clone()),
         requests_max: arguments.show_fields.then_some(reading::SHOWN_REQUESTS_MAX),
     })
+}
+
+fn declared_headers(apis: &[&Handle]) -> Vec<(String, String)> {
+    let mut headers = Vec::new();
+    for api in apis {
+        for (index, slot) in api.slots().iter().enumerate() {
+            if let Some(Origin::Header(header)) = api.origin(index) {
+                headers.push((slot.name.to_string(), header.to_string()));
+            }
+        }
+    }
+    headers
 }
 
 impl Log {
@@ -186,7 +203,8 @@ impl Log {
             return Err(ReplayError::NoRequests(help(&files, &survey)));
         }
         let has_trusted = !arguments.trusted.is_empty();
-        let log = Self { files, wanted: options.wanted, sorted, survey, has_trusted };
+        let Options { wanted, headers, .. } = options;
+        let log = Self { files, wanted, headers, sorted, survey, has_trusted };
         for line in reading::formats(&log) {
             warn(&line);
         }

@@ -7,6 +7,7 @@
 //! | `reading` | says how the logs were read |
 //! | `counters` | the engine, with the requests that are still running |
 //! | `feed`, `run`, `tally` | decide by a policy, and count who is denied |
+//! | `liveness` | which limits and rules never apply, and why |
 //! | `range` | how much it matters that times are in whole seconds |
 //! | `peaks`, `first_policy` | find the quotas that customers need |
 //! | `gaps`, `incomplete`, `warnings`, `advice` | what the log cannot say, and how to log it |
@@ -18,6 +19,7 @@ mod reading;
 
 mod counters;
 mod feed;
+mod liveness;
 mod range;
 mod run;
 mod tally;

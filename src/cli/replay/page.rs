@@ -43,6 +43,7 @@ pub(super) fn render(report: &Report, top: usize) -> String {
                     (timeline(report))
                 }
                 (card("Limits", &text::limits(report)))
+                (card("Limits and rules that never applied", &text::never_applied(report, top)))
                 div .halves.peaks { @for suggestion in report.suggestions.iter().take(DISTRIBUTIONS_MAX) { (distribution(suggestion)) } }
                 (card("Customers who are hit", &text::customers(report, top)))
                 (card("Quotas that would have been enough", &text::suggestions(report)))

@@ -13,6 +13,7 @@ use crate::policy::{Handle, Origin, format_time, name_attributes};
 use super::feed::Change;
 use super::gaps::{self, Gap, UnreadableLine};
 use super::inputs::Log;
+use super::liveness::IdleRow;
 use super::peaks::Suggestion;
 use super::run::Run;
 use super::tally::{Cause, Counts, Customer};
@@ -46,6 +47,7 @@ pub(super) struct Report {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) against: Option<Against>,
     pub(super) limits: Vec<CauseRow>,
+    pub(super) never_applied: Vec<IdleRow>,
     pub(super) denied_customers: Vec<CustomerRow>,
     pub(super) uncovered_endpoints: Vec<EndpointRow>,
     pub(super) step_seconds: u64,
@@ -263,6 +265,14 @@ fn rows(runs: &[Run<'_>]) -> (Vec<CauseRow>, Vec<CustomerRow>) {
     (causes.into_values().collect(), customers)
 }
 
+/// What never applies in the first run. If there is a second, only what is new.
+fn never_applied(runs: &[Run<'_>]) -> Vec<IdleRow> {
+    let before = runs.get(1).map_or(Vec::new(), |old| old.evidence.never_applied());
+    let mut rows = runs[0].evidence.never_applied();
+    rows.retain(|row| !before.iter().any(|old| old.kind == row.kind && old.name == row.name));
+    rows
+}
+
 /// What the logs lack for any of the policies, and the lines for a gateway's config that add it.
 fn gaps_and_advice(log: &Log, runs: &[Run<'_>]) -> (Vec<Gap>, Vec<String>) {
     let mut gaps = Vec::new();
@@ -279,7 +289,7 @@ fn gaps_and_advice(log: &Log, runs: &[Run<'_>]) -> (Vec<Gap>, Vec<String>) {
     if fields.is_empty() && runs[0].range().is_none() {
         return (gaps, Vec::new());
     }
-    (gaps, advice::lines(&log.survey.gateways, &fields))
+    (gaps, advice::lines(log, &fields))
 }
 
 /// The incomplete requests under the policy that has more of them.
@@ -331,6 +341,7 @@ impl Report {
                 newly_allowed: change.newly_allowed,
             }),
             limits,
+            never_applied: never_applied(runs),
             denied_customers,
             uncovered_endpoints: if runs
                 .get(1)

@@ -15,6 +15,7 @@ use super::ReplayError;
 use super::counters::{Call, Counters};
 use super::incomplete::Incomplete;
 use super::inputs::{Customers, IP, Log, Logged, METHOD, PATH};
+use super::liveness::LogEvidence;
 use super::peaks::{Owner, Peaks, Suggestion};
 use super::range::DenialRange;
 use super::tally::{Cause, Outcome, Tally};
@@ -42,6 +43,7 @@ pub(super) struct Run<'p> {
     peaks: Option<Peaks>,
     pub(super) tally: Tally,
     pub(super) incomplete: Incomplete<'p>,
+    pub(super) evidence: LogEvidence<'p>,
     buffers: Buffers,
 }
 
@@ -116,6 +118,7 @@ impl<'p> Run<'p> {
             peaks: None,
             tally: Tally::new(first, last),
             incomplete: Incomplete::new(handle, log),
+            evidence: LogEvidence::new(handle),
             buffers: Buffers::default(),
         }
     }
@@ -185,11 +188,24 @@ impl<'p> Run<'p> {
             if let Some(lacks) = self.lack(&resolved, answered, logged) {
                 self.incomplete.count(lacks);
             }
+            self.note_evidence(&resolved, answered, logged);
             self.count(resolved, answered, logged)
         })?;
         self.buffers.costs = costs;
         self.tally.finish(logged.entry.start, denial.is_some());
         Ok(denial)
+    }
+
+    fn note_evidence(
+        &mut self,
+        resolved: &Result<Resolved, ResolveError>,
+        request: &Request<'_>,
+        logged: &Logged<'_>,
+    ) {
+        let rule = resolved.ok().and_then(|resolved| resolved.rule);
+        self.evidence.note(request, rule, &self.customers.at(logged.entry.start));
+        self.evidence.confirm(&self.buffers.charges, &self.buffers.limits);
+        self.evidence.confirm(&self.buffers.report, &self.buffers.report_limits);
     }
 
     /// The first thing that a limit needs for a request, and that its line lacks.

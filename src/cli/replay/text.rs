@@ -99,6 +99,14 @@ pub(super) fn limits(report: &Report) -> Table<5> {
     )
 }
 
+pub(super) fn never_applied(report: &Report, top: usize) -> Table<3> {
+    let rows = report
+        .never_applied
+        .iter()
+        .map(|row| [format!("{} {}", row.kind, row.name), grouped(row.skipped), row.cause.clone()]);
+    Table::new(["never applied", "skipped", "likely cause"], &[1], rows, top)
+}
+
 pub(super) fn customers(report: &Report, top: usize) -> Table<6> {
     let rows = report.denied_customers.iter().map(|row| {
         let mut name: String = row.customer.chars().take(NAME_CHARS_MAX).collect();
@@ -230,6 +238,7 @@ pub(super) fn all(report: &Report, top: usize) -> String {
         limits(report).text(),
         customers(report, top).text(),
         endpoints(report, top).text(),
+        never_applied(report, top).text(),
         suggestions(report).text(),
     ]);
     text + &caveats(report).iter().map(|caveat| format!("\n{caveat}")).collect::<String>()

@@ -50,9 +50,11 @@ pub use policy::{PolicyApplied, PolicyFile, PolicyFiles};
 pub use principals::{PrincipalList, PrincipalReport, PutPrincipal, RemovePrincipal};
 pub use status::{
     CertificateStatus, CountAndRate, LimitStatus, MemoryStatus, MissingAttribute, PolicyStatus,
-    ReloadFailure, Status, Used,
+    ReloadFailure, RuleStatus, Status, Used,
 };
-pub use tollkeeper_service::observe::activity::{Forecast, Lookback, MemoryReport, Rates};
+pub use tollkeeper_service::observe::activity::{
+    Forecast, IdleGuard, Lookback, MemoryReport, Rates,
+};
 pub use tollkeeper_service::{ClusterStatus, NewCluster, Promotion, SnapshotReport};
 pub use top::{LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
 

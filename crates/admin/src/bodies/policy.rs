@@ -30,4 +30,7 @@ pub struct PolicyApplied {
     /// Says that a restart forgets the policy's totals and credits, if it does.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+    /// Where the settings of this node for forward-auth do not fit the policy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }

@@ -1,6 +1,7 @@
 //! The state of one node.
 
 use serde::{Deserialize, Serialize};
+use tollkeeper_service::observe::activity::IdleGuard;
 
 /// A node at a glance.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -39,6 +40,18 @@ pub struct Status {
     /// What an operator must act on, such as a limit that is full.
     #[serde(default)]
     pub alarms: Vec<String>,
+    /// Where the settings for forward-auth do not fit the policy.
+    #[serde(default)]
+    pub warnings: Vec<String>,
+    /// What may be a mistake in this node's checks, but is no reason for an alarm.
+    #[serde(default)]
+    pub notes: Vec<String>,
+    /// The policy's rules. Those with one code share an entry.
+    #[serde(default)]
+    pub rules: Vec<RuleStatus>,
+    /// What has not applied at this node under this policy, although its API has had checks.
+    #[serde(default)]
+    pub never_applied: Vec<IdleGuard>,
     /// Wrong tokens and passwords, at all ports.
     pub wrong_tokens: u64,
     /// Connections of the binary protocol.
@@ -137,6 +150,27 @@ pub struct LimitStatus {
     pub keys_max: u64,
     /// Checks that it denied.
     pub denials: u64,
+    /// Checks that it decided. An older server does not tell.
+    #[serde(default)]
+    pub matched: Option<u64>,
+    /// Requests that it skipped for a missing attribute. An older server does not tell.
+    #[serde(default)]
+    pub skipped: Option<u64>,
+}
+
+/// One rule.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RuleStatus {
+    /// Name of its API.
+    pub api: String,
+    /// Its code, or else `#` and its position.
+    pub name: String,
+    /// `deny` or `bypass`.
+    pub effect: String,
+    /// Checks that it answered.
+    pub matched: u64,
+    /// Checks that it skipped for a missing attribute.
+    pub skipped: u64,
 }
 
 /// How much of a maximum is in use.

@@ -9,6 +9,7 @@ use crate::top::name_of;
 use crate::words::{grouped, rate};
 
 use super::amounts::{meter_of, quota_text};
+use super::liveness::Doubts;
 use super::parts::{figure, mode, offenders, overrides};
 use super::{Page, Visit, redis};
 
@@ -16,11 +17,13 @@ use super::{Page, Visit, redis};
 const VALUES_MAX: usize = 12;
 
 pub(super) async fn page(visit: &Visit<'_>, top: &TopReport) -> Page {
-    match top.limits.first().filter(|_| !visit.query.limit.is_empty()) {
-        Some(limit) if limit.quota == QUOTA => redis::project(visit, top, limit).await,
-        Some(limit) => Ok(one(visit, top, limit)),
-        None => Ok(list(visit, top)),
-    }
+    let page = match top.limits.first().filter(|_| !visit.query.limit.is_empty()) {
+        Some(limit) if limit.quota == QUOTA => return redis::project(visit, top, limit).await,
+        Some(limit) => one(visit, top, limit),
+        None => list(visit, top),
+    };
+    let never_applied = Doubts::collect(visit).await.for_limits(visit);
+    Ok(html! { (page) (never_applied) })
 }
 
 fn list(visit: &Visit<'_>, top: &TopReport) -> Markup {

@@ -9,6 +9,7 @@
 mod overview;
 
 mod limits;
+mod liveness;
 
 mod subject;
 

@@ -7,6 +7,7 @@ use crate::bodies::TopReport;
 use crate::words::{grouped, rate};
 
 use super::history::{self, PERIODS};
+use super::liveness::Doubts;
 use super::parts::{figure, memory, offenders, overrides, round_up, trouble};
 use super::{Page, Visit};
 
@@ -31,12 +32,12 @@ pub(super) async fn page(visit: &Visit<'_>, top: &TopReport) -> Page {
         (trouble(top))
         @match period {
             Some((_, _, count, step)) => (history::of_all(visit, count, step).await?),
-            None => (present(visit, top)),
+            None => (present(visit, top, &Doubts::collect(visit).await)),
         }
     })
 }
 
-fn present(visit: &Visit<'_>, top: &TopReport) -> Markup {
+fn present(visit: &Visit<'_>, top: &TopReport, doubts: &Doubts) -> Markup {
     html! {
         section .card {
             dl .figures {
@@ -49,6 +50,7 @@ fn present(visit: &Visit<'_>, top: &TopReport) -> Markup {
         (memory(top))
         (offenders(visit, top, OFFENDERS_MAX))
         (overrides(visit, &[], &|_| true))
+        (doubts.for_overview())
     }
 }
 

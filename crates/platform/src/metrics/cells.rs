@@ -55,6 +55,36 @@ impl Cell {
     }
 }
 
+/// A count of requests, some of which its thread examines as samples.
+#[derive(Default)]
+pub struct SampledCell {
+    all: Cell,
+    /// The count at the last sample.
+    sampled: Cell,
+    /// The count at which the next sample is due. Another thread may lower it. Relaxed: if that is
+    /// lost, a sample comes later.
+    due: AtomicU64,
+}
+
+impl SampledCell {
+    /// Counts a request, and returns whether a sample is due.
+    #[inline(always)]
+    pub fn add_one(&self) -> bool {
+        let count = self.all.count().wrapping_add(1);
+        self.all.0.store(count, Ordering::Relaxed);
+        count >= self.due.load(Ordering::Relaxed)
+    }
+
+    /// Returns how many requests this sample stands for. The next is due after `distance` more.
+    pub fn take_sample(&self, distance: u64) -> u64 {
+        let count = self.all.count();
+        let weight = count.wrapping_sub(self.sampled.count());
+        self.sampled.add(weight);
+        self.due.store(count.saturating_add(distance), Ordering::Relaxed);
+        weight
+    }
+}
+
 /// The outcome of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(usize)]
@@ -137,11 +167,13 @@ pub struct LimitCells {
 /// The counts of one worker thread.
 pub struct Worker {
     protocol: Protocol,
-    checks: Box<[[Cell; OutcomeLabel::ALL.len()]]>,
+    checks: Box<[[SampledCell; OutcomeLabel::ALL.len()]]>,
     from_memory: Box<[Cell]>,
     limits: Box<[LimitCells]>,
     rules: Box<[Cell]>,
-    reports: Box<[Cell]>,
+    limit_skips: Box<[Cell]>,
+    rule_skips: Box<[Cell]>,
+    reports: Box<[SampledCell]>,
     durations: [Cell; DURATION_BOUNDS.len() + 1],
     /// Sum of all durations, in nanoseconds.
     pub duration_sum: Cell,
@@ -171,7 +203,9 @@ impl Worker {
             from_memory: (0..APIS_MAX).map(|_| Cell::default()).collect(),
             limits: (0..LIMITS_MAX).map(|_| LimitCells::default()).collect(),
             rules: (0..RULES_MAX).map(|_| Cell::default()).collect(),
-            reports: (0..APIS_MAX).map(|_| Cell::default()).collect(),
+            limit_skips: (0..LIMITS_MAX).map(|_| Cell::default()).collect(),
+            rule_skips: (0..RULES_MAX).map(|_| Cell::default()).collect(),
+            reports: (0..APIS_MAX).map(|_| SampledCell::default()).collect(),
             durations: Default::default(),
             duration_sum: Cell::default(),
             requests: Cell::default(),
@@ -182,10 +216,16 @@ impl Worker {
         }
     }
 
-    /// Counts one check of an API.
+    /// Counts one check of an API, and returns whether a sample is due.
     #[inline]
-    pub fn check(&self, api: usize, outcome: OutcomeLabel) {
-        self.checks[api.min(APIS_MAX - 1)][outcome as usize].add(1);
+    pub fn check(&self, api: usize, outcome: OutcomeLabel) -> bool {
+        self.checks(api, outcome).add_one()
+    }
+
+    /// The checks of an API with this outcome.
+    #[inline]
+    pub fn checks(&self, api: usize, outcome: OutcomeLabel) -> &SampledCell {
+        &self.checks[api.min(APIS_MAX - 1)][outcome as usize]
     }
 
     /// How many of an API's allowed checks were answered from memory.
@@ -196,7 +236,22 @@ impl Worker {
 
     /// The number of reports for an API, whether a limit has counted them or not.
     pub fn reports(&self, api: usize) -> &Cell {
+        &self.sampled_reports(api).all
+    }
+
+    /// The same, for the thread that counts them.
+    pub fn sampled_reports(&self, api: usize) -> &SampledCell {
         &self.reports[api.min(APIS_MAX - 1)]
+    }
+
+    /// The number of requests that a limit has skipped for a missing attribute.
+    pub fn limit_skips(&self, limit: u16) -> &Cell {
+        &self.limit_skips[usize::from(limit).min(LIMITS_MAX - 1)]
+    }
+
+    /// The same for a rule.
+    pub fn rule_skips(&self, rule: u16) -> &Cell {
+        &self.rule_skips[usize::from(rule).min(RULES_MAX - 1)]
     }
 
     /// The counts of a limit, by its number.
@@ -285,13 +340,32 @@ impl Cells {
         self.restart(|worker| &worker.limit(limit).deny);
         self.restart(|worker| &worker.limit(limit).shadow_deny);
         self.restart(|worker| &worker.limit(limit).units);
+        self.restart(|worker| worker.limit_skips(limit));
+    }
+
+    /// The number of checks that a limit has decided, with any outcome.
+    pub fn matched(&self, limit: u16) -> u64 {
+        self.sum(|worker| &worker.limit(limit).allow)
+            + self.sum(|worker| &worker.limit(limit).denied_elsewhere)
+            + self.sum(|worker| &worker.limit(limit).deny)
+            + self.sum(|worker| &worker.limit(limit).shadow_deny)
+    }
+
+    /// Makes the next request of an API a sample, in each of its cells.
+    pub fn ask_for_samples(&self, api: usize) {
+        for worker in self.workers.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+            let checks = worker.checks[api.min(APIS_MAX - 1)].iter();
+            for cell in checks.chain([worker.sampled_reports(api)]) {
+                cell.due.store(0, Ordering::Relaxed);
+            }
+        }
     }
 
     /// Restarts all totals of an API, unless it shares them.
     pub fn restart_api(&self, api: usize) {
         if api < APIS_MAX - 1 {
             for outcome in OutcomeLabel::ALL {
-                self.restart(|worker| &worker.checks[api][outcome as usize]);
+                self.restart(|worker| &worker.checks(api, outcome).all);
             }
             self.restart(|worker| worker.memory_answers(api));
             self.restart(|worker| worker.reports(api));
@@ -311,7 +385,7 @@ impl Cells {
 
     /// The number of checks of an API with this outcome.
     pub fn checks(&self, api: usize, outcome: OutcomeLabel) -> u64 {
-        self.sum(|worker| &worker.checks[api.min(APIS_MAX - 1)][outcome as usize])
+        self.sum(|worker| &worker.checks(api, outcome).all)
     }
 
     /// The number of checks with this outcome, including those of APIs that the policy no longer
@@ -319,7 +393,7 @@ impl Cells {
     pub fn checks_of_all(&self, outcome: OutcomeLabel) -> u64 {
         let workers = self.workers.lock().unwrap_or_else(PoisonError::into_inner);
         let cells = workers.iter().flat_map(|worker| worker.checks.iter());
-        cells.map(|cells| cells[outcome as usize].count()).fold(0, u64::wrapping_add)
+        cells.map(|cells| cells[outcome as usize].all.count()).fold(0, u64::wrapping_add)
     }
 
     /// The number of answers from memory, including those of APIs that the policy no longer has.
@@ -429,6 +503,17 @@ mod tests {
         assert_eq!(cells.sum(|worker| &worker.limit(7).units), 5);
         assert_eq!(cells.sum_of(Protocol::Admin, |worker| &worker.limit(7).units), 5);
         assert_eq!(cells.sum_of(Protocol::Binary, |worker| &worker.limit(7).units), 0);
+    }
+
+    #[test]
+    fn samples_stand_for_all_checks_before_them() {
+        let cells = Cells::new();
+        let worker = cells.worker(Protocol::Binary);
+        let cell = worker.checks(3, OutcomeLabel::Allow);
+        let weight = || cell.add_one().then(|| cell.take_sample(3));
+        assert_eq!([(); 5].map(|()| weight()), [Some(1), None, None, Some(3), None]);
+        cells.ask_for_samples(3);
+        assert_eq!(weight(), Some(2));
     }
 
     #[test]

@@ -178,6 +178,8 @@ pub struct LimitStats {
     pub keys: u64,
     /// Keys for which it had no room.
     pub refused_keys: u64,
+    /// Requests that it skipped for a missing attribute.
+    pub skipped: u64,
 }
 
 /// Counts of one rule.
@@ -191,6 +193,8 @@ pub struct RuleStats {
     pub rule: String,
     /// Checks that it answered.
     pub checks: u64,
+    /// Checks that it skipped for a missing attribute.
+    pub skipped: u64,
 }
 
 /// How many checks were denied for lack of an attribute.
@@ -275,8 +279,9 @@ const REPORTS: Metric = counter(
 const API_ALARM: Metric = gauge(
     "tollkeeper_api_alarm",
     "1 while limits of an API deny nothing: its requests match none (unmatched), overrides have \
-     switched all off (switched_off), one waits for reports that do not come (no_reports), or \
-     one drops tokens that come after the call (dropped_costs).",
+     switched all off (switched_off), one waits for reports that do not come (no_reports), \
+     one drops tokens that come after the call (dropped_costs), or an attribute does not arrive \
+     (no_attribute). Also while a proxy counts as the client of all requests (proxy_as_client).",
 );
 const LOCAL_ANSWERS: Metric = counter(
     "tollkeeper_local_answers_total",
@@ -316,6 +321,16 @@ const DECISIONS: Metric = counter(
 const RULES: Metric = counter(
     "tollkeeper_rules_total",
     "Checks that a deny or bypass rule of the policy answered, before any limit.",
+);
+const LIMIT_SKIPS: Metric = counter(
+    "tollkeeper_limit_skips_total",
+    "Requests that a limit did not count because they lacked an attribute of its key, its condition \
+     or its tables. Under heavy traffic, this is an estimate.",
+);
+const RULE_SKIPS: Metric = counter(
+    "tollkeeper_rule_skips_total",
+    "Checks that a rule could not match because they lacked an attribute. Under heavy traffic, this \
+     is an estimate.",
 );
 const MISSING: Metric = counter(
     "tollkeeper_missing_attributes_total",
@@ -713,8 +728,13 @@ fn put_limits(page: &mut MetricsPage, stats: &Stats) {
     }
     page.each(&UNITS, limits, |row| (row.labels(), row.units));
     page.begin(&RULES);
-    for RuleStats { api, effect, rule, checks } in &stats.rules {
+    for RuleStats { api, effect, rule, checks, .. } in &stats.rules {
         page.line(&RULES, &[("api", api), ("effect", effect), ("rule", rule)], checks);
+    }
+    page.each(&LIMIT_SKIPS, limits, |row| (row.labels(), row.skipped));
+    page.begin(&RULE_SKIPS);
+    for RuleStats { api, effect, rule, skipped, .. } in &stats.rules {
+        page.line(&RULE_SKIPS, &[("api", api), ("effect", effect), ("rule", rule)], skipped);
     }
     page.each(&MISSING, &stats.missing, |row| {
         ([("api", row.api.as_str()), ("attribute", row.attribute.as_str())], row.denials)
@@ -983,6 +1003,7 @@ mod tests {
                 effect: "deny",
                 rule: "#1".into(),
                 checks: 4,
+                skipped: 0,
             }],
             missing: vec![MissingStats { api: "a".into(), attribute: "team".into(), denials: 3 }],
             protocols: vec![admin],

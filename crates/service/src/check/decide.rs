@@ -381,7 +381,7 @@ impl Decider {
                 } else {
                     cells::OutcomeLabel::Unavailable
                 };
-                self.cells.check(handle.api_number(), outcome);
+                self.count_check(requests, index, handle, outcome, loaded);
             }
             _ => {}
         }
@@ -429,7 +429,7 @@ impl Decider {
                 // The handle of a `CheckOne` logs no attributes, so an empty request will do.
                 let with_request =
                     &|_, take: &mut dyn FnMut(&Request<'_>)| take(&Request::default());
-                self.cells.check(handle.api_number(), label_of(item, decision.verdict));
+                self.count_check(requests, index, handle, label_of(item, decision.verdict), loaded);
                 if item.is_from_memory {
                     self.cells.memory_answers(handle.api_number()).add(1);
                 }
@@ -445,7 +445,7 @@ impl Decider {
                     Verdict::Allow if resolved.unmatched => cells::OutcomeLabel::Unmatched,
                     verdict => label_of(item, verdict),
                 };
-                self.cells.check(handle.api_number(), label);
+                self.count_check(requests, index, handle, label, loaded);
                 if item.is_from_memory {
                     self.cells.memory_answers(handle.api_number()).add(1);
                 }
@@ -465,7 +465,7 @@ impl Decider {
             }
             (Operation::Check { .. }, group::Outcome::Repeated(_)) => {
                 if let Some(handle) = requests.handle(loaded, index) {
-                    self.cells.check(handle.api_number(), cells::OutcomeLabel::Allow);
+                    self.count_check(requests, index, handle, cells::OutcomeLabel::Allow, loaded);
                 }
             }
             (Operation::Amend { amend: Amend::AddCost, .. }, group::Outcome::Amended(_)) => {
@@ -514,7 +514,9 @@ impl Decider {
         }
 
         let Some(handle) = requests.handle(loaded, index) else { return };
-        self.cells.reports(handle.api_number()).add(1);
+        if self.cells.sampled_reports(handle.api_number()).add_one() {
+            self.sample_item(requests, index, None, loaded);
+        }
 
         let now = requests.log_position(index).map_or_else(|| self.service.now(), |at| at.now);
         // The engine's report has readings only for counters, and a local one for all charges.

@@ -210,7 +210,9 @@ impl Decider {
         view: ServiceView<'_>,
     ) -> DirectOutcome {
         let Decision { verdict, binding, permit, now, .. } = *decision;
-        self.cells.check(charged.handle.api_number(), label(verdict));
+        if self.cells.check(charged.handle.api_number(), label(verdict)) {
+            self.sample_direct(charged.handle, charged.with_request, label(verdict), view.loaded);
+        }
         self.count_charges(charged, limits, decision, view.loaded);
 
         let retry = match (verdict, binding.and_then(|binding| charged.readings.get(binding))) {

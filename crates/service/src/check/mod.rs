@@ -67,6 +67,8 @@ mod totals;
 
 mod denial_spans;
 
+mod samples;
+
 mod redis;
 
 pub(super) mod redis_requests;

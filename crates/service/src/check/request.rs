@@ -40,6 +40,8 @@ mod confinement;
 
 mod stated_rate;
 
+mod sample;
+
 use core::ops::Range;
 use core::pin::Pin;
 

@@ -309,6 +309,7 @@ impl Service {
         }
         for rule in state.rule_numbers.assign(&mut policy) {
             self.cells().restart(|worker| worker.rule(rule));
+            self.cells().restart(|worker| worker.rule_skips(rule));
         }
 
         // Tell the state how many counters each limit may have, and at how many units a prepaid

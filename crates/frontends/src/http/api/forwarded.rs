@@ -7,6 +7,7 @@
 
 use std::borrow::Cow;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use hyper::header::HeaderName;
 use tollkeeper_engine::quota::UNITS_MAX;
@@ -15,6 +16,7 @@ use tollkeeper_policy::{
     TrustedProxies, UNKNOWN_ADDRESS, is_same_path,
 };
 use tollkeeper_service::AdviceTopic;
+use tollkeeper_service::observe::activity::ForwardAuth;
 
 use crate::endpoints::Peer;
 use crate::http::headers::{Headers, text_of};
@@ -51,6 +53,7 @@ pub struct Forwarded {
     attributes: Vec<(String, String)>,
     /// `X-Toll-` if each other attribute has a header whose name is this and its own.
     prefix: Option<String>,
+    watched: Arc<ForwardAuth>,
 }
 
 /// What is wrong with the settings `http-trusted` and `http-headers`.
@@ -111,7 +114,15 @@ impl Forwarded {
                 attribute => forwarded.attributes.push((attribute.to_owned(), header)),
             }
         }
+
+        let Self { trusted, attributes, prefix, .. } = forwarded.clone();
+        forwarded.watched = Arc::new(ForwardAuth::new(trusted, attributes, prefix));
         Ok(forwarded)
+    }
+
+    /// What the service needs to find mistakes in these settings.
+    pub fn watched(&self) -> Arc<ForwardAuth> {
+        Arc::clone(&self.watched)
     }
 
     /// On a Unix socket, the permissions of its file say whom the operator trusts.
@@ -127,6 +138,7 @@ impl Forwarded {
         peer: Peer,
         advise: Advise<'_>,
     ) -> impl Iterator<Item = Result<Value<'h>, HttpError>> {
+        self.watched.note_request(handle);
         handle.slots().iter().enumerate().map(move |(index, slot)| {
             Ok(match (slot.slot_use, &*slot.name) {
                 (SlotUse::Route, "method") => Some(
@@ -301,7 +313,14 @@ impl Forwarded {
         let name = self.ip.as_deref().unwrap_or(FORWARDED_FOR);
         let syntax = if name == "forwarded" { HopSyntax::Elements } else { HopSyntax::Addresses };
         let lines = headers.all(name).rev();
-        self.trusted.client(peer.ip(), lines.flat_map(|line| syntax.hops(line)))
+        let mut hops = lines.flat_map(|line| syntax.hops(line));
+        let client = self.trusted.client(peer.ip(), &mut hops)?;
+
+        // A balancer that nobody has named as trusted has its own clients before it.
+        if let Some(Some(origin)) = hops.next() {
+            self.watched.note_relay(client, origin);
+        }
+        Some(client)
     }
 }
 

@@ -11,7 +11,7 @@ use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::kinds::UNLIMITED;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_platform::metrics::cells::{Cells, OutcomeLabel};
-use tollkeeper_policy::{Handle, Limit, Mode, Override, Overrides};
+use tollkeeper_policy::{FindingKind, Handle, Limit, Mode, Override, Overrides};
 
 use crate::Service;
 
@@ -38,7 +38,7 @@ const IDLE_SECONDS_MAX: u64 = 600;
 /// While an alarm lasts, the log repeats it after this many seconds.
 const LOG_EVERY_SECONDS: u64 = 600;
 
-/// Why an API, or one of its limits, denies nothing.
+/// Why an API, or one of its limits, does not limit as it should.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ApiAlarm {
     /// Its requests match no limit.
@@ -49,12 +49,22 @@ pub enum ApiAlarm {
     NoReports,
     /// A limit does not charge the costs that a gateway sends after the response.
     DroppedCosts,
+    /// See [`FindingKind::NoAttribute`].
+    NoAttribute,
+    /// See [`FindingKind::ProxyAsClient`].
+    ProxyAsClient,
 }
 
 impl ApiAlarm {
     /// In the order in which the console lists them.
-    pub const ALL: [Self; 4] =
-        [Self::Unmatched, Self::SwitchedOff, Self::NoReports, Self::DroppedCosts];
+    pub const ALL: [Self; 6] = [
+        Self::Unmatched,
+        Self::SwitchedOff,
+        Self::NoReports,
+        Self::DroppedCosts,
+        Self::NoAttribute,
+        Self::ProxyAsClient,
+    ];
 
     /// The value of the label in metrics.
     pub const fn name(self) -> &'static str {
@@ -63,6 +73,8 @@ impl ApiAlarm {
             Self::SwitchedOff => "switched_off",
             Self::NoReports => "no_reports",
             Self::DroppedCosts => "dropped_costs",
+            Self::NoAttribute => "no_attribute",
+            Self::ProxyAsClient => "proxy_as_client",
         }
     }
 }
@@ -106,7 +118,20 @@ impl ApiAlarms {
             let unmatched = self.unmatched(service.cells(), api, off.is_some(), now);
             let unreported = self.unreported(service, api, now);
             let dropped = dropped_costs(api, &dropping);
-            let found = [Vec::from_iter(unmatched), Vec::from_iter(off), unreported, dropped];
+            let findings = service.findings(&loaded.policy, api);
+            let [absent, proxied] =
+                [FindingKind::NoAttribute, FindingKind::ProxyAsClient].map(|kind| {
+                    let alike = findings.iter().filter(|finding| finding.kind == kind);
+                    alike.map(|finding| finding.sentence.clone()).collect()
+                });
+            let found = [
+                Vec::from_iter(unmatched),
+                Vec::from_iter(off),
+                unreported,
+                dropped,
+                absent,
+                proxied,
+            ];
 
             for (alarm, sentences) in ApiAlarm::ALL.into_iter().zip(found) {
                 let key = (alarm, api.api_number());

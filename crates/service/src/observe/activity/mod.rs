@@ -6,6 +6,8 @@
 //! | `traffic` | How many checks are there, and for which limits? |
 //! | `offenders`, `summary` | Who is denied most, and who is nearest to a quota? |
 //! | `forecast` | When will a subject run out? |
+//! | `forward_auth` | Do the settings for proxies fit the policy? |
+//! | `liveness` | Which limits and rules never apply, and why? |
 //! | `api_alarms` | Which APIs have limits that deny nothing? |
 //! | `dropped_costs` | Which limits drop the tokens that a gateway sends afterwards? |
 //! | `local_answers` | Does this node answer by itself? |
@@ -24,6 +26,10 @@ mod offenders;
 mod summary;
 
 mod forecast;
+
+mod forward_auth;
+
+mod liveness;
 
 mod api_alarms;
 
@@ -54,6 +60,9 @@ use crate::{RedisLimiter, RedisNode, Service, lock};
 pub use api_alarms::ApiAlarm;
 pub use dropped_costs::GatewayCheck;
 pub use forecast::Forecast;
+pub use forward_auth::ForwardAuth;
+pub(crate) use liveness::DueSample;
+pub use liveness::{ApiLiveness, IdleGuard};
 pub use local_answers::LOCAL_ANSWERS;
 pub use offenders::Lookback;
 pub(crate) use offenders::Recorder;
@@ -67,6 +76,7 @@ pub const HISTORY_TIME_MAX: Duration = Duration::from_secs(4);
 const LOADS_MAX: usize = 700;
 const SENTENCES_MAX: usize = 8;
 const SENTENCE_BYTES_MAX: usize = 400;
+const LIVENESS_BYTES_MAX: usize = 15 * 1024;
 
 /// What a node has seen.
 #[derive(Default)]
@@ -74,6 +84,7 @@ pub(super) struct Activity {
     offenders: offenders::Offenders,
     traffic: Mutex<traffic::Traffic>,
     forecasts: Mutex<forecast::Forecasts>,
+    liveness: liveness::Liveness,
     api_alarms: Mutex<api_alarms::ApiAlarms>,
     dropped_costs: dropped_costs::DroppedCosts,
     local_answers: Mutex<local_answers::LocalAnswers>,
@@ -98,6 +109,8 @@ pub enum PeerRequest {
     Budget,
     /// What does its store of denials say? The answer takes a while.
     History(Box<StoreQuery>),
+    /// Which limits and rules have not applied there?
+    Liveness,
 }
 
 /// The answer to a [`PeerRequest`].
@@ -115,6 +128,8 @@ pub enum Answer {
     Budget(MemberBudget),
     /// What its store of denials says.
     History(HistoryAnswer),
+    /// Which limits and rules have not applied there.
+    Liveness(Vec<ApiLiveness>),
 }
 
 /// How much memory a node has for the state, in bytes that all nodes count alike.
@@ -209,6 +224,7 @@ impl Service {
             uptime,
         );
         self.observe.activity.offenders.collect(uptime.get() / SECOND);
+        self.renew_samples();
     }
 
     /// Looks for APIs whose limits deny nothing, and returns the warnings that are due in the log.
@@ -246,6 +262,7 @@ impl Service {
                 Answer::MemoryUse(lock(&self.observe.activity.traffic).memory_use())
             }
             PeerRequest::Budget => Answer::Budget(self.own_budget()),
+            PeerRequest::Liveness => Answer::Liveness(self.short_liveness()),
             PeerRequest::Report => Answer::Report(self.report()),
             PeerRequest::Offenders(lookback, ranking, limit) => {
                 Answer::Offenders(offenders.summary(lookback, ranking).top(limit.map(LimitId)))
@@ -327,6 +344,32 @@ impl Service {
             _ => None,
         });
         Survey { found: reports.collect(), silent }
+    }
+
+    fn short_liveness(&self) -> Vec<ApiLiveness> {
+        let mut all = self.liveness();
+        let each_max = LIVENESS_BYTES_MAX / all.len().max(1);
+        for api in &mut all {
+            api.shorten(each_max);
+        }
+        all
+    }
+
+    /// For each API, what all nodes agree on that have had its checks. A node of an older release
+    /// does not answer.
+    pub async fn liveness_of_all(&self) -> Survey<Vec<ApiLiveness>> {
+        let Survey { found, silent } = self.ask_all(PeerRequest::Liveness).await;
+        let mut apis: Vec<ApiLiveness> = Vec::new();
+        for answer in found.into_values() {
+            let Answer::Liveness(seen) = answer else { continue };
+            for api in seen {
+                match apis.iter_mut().find(|known| known.api == api.api) {
+                    Some(known) => known.intersect(&api),
+                    None => apis.push(api),
+                }
+            }
+        }
+        Survey { found: apis, silent }
     }
 
     /// The nodes that hold shares, in ascending order, and how many holders were ever written off.

@@ -1,0 +1,82 @@
+//! Hands the few checks and reports that are examined to `observe/activity/liveness.rs`.
+
+use tollkeeper_platform::metrics::cells::OutcomeLabel;
+use tollkeeper_policy::{Handle, Occasion, RequestPart};
+
+use crate::LoadedPolicy;
+use crate::observe::activity::DueSample;
+
+use super::decide::{Decider, WithRequest};
+use super::request::Requests;
+
+/// Passes each request of a check or a report to a function.
+type WithParts<'a> = &'a dyn Fn(&mut dyn FnMut(&RequestPart<'_>));
+
+impl Decider {
+    /// Counts the outcome of a check, and examines the check if that is due.
+    #[inline(always)]
+    pub(super) fn count_check(
+        &mut self,
+        requests: &Requests,
+        index: usize,
+        handle: &Handle,
+        outcome: OutcomeLabel,
+        loaded: &LoadedPolicy,
+    ) {
+        if self.cells.check(handle.api_number(), outcome) {
+            self.sample_item(requests, index, Some(outcome), loaded);
+        }
+    }
+
+    /// Examines a check with this outcome, or else a report.
+    #[cold]
+    #[inline(never)]
+    pub(super) fn sample_item(
+        &mut self,
+        requests: &Requests,
+        index: usize,
+        outcome: Option<OutcomeLabel>,
+        loaded: &LoadedPolicy,
+    ) {
+        let Some(handle) = requests.handle(loaded, index) else { return };
+        self.sample(handle, &|take| requests.with_all_parts(index, handle, take), outcome, loaded);
+    }
+
+    /// Examines a direct check.
+    #[cold]
+    #[inline(never)]
+    pub(super) fn sample_direct(
+        &mut self,
+        handle: &Handle,
+        with_request: WithRequest<'_>,
+        outcome: OutcomeLabel,
+        loaded: &LoadedPolicy,
+    ) {
+        let with_parts: WithParts<'_> = &|take| {
+            with_request(0, &mut |request| take(&RequestPart { request: *request, limits: None }));
+        };
+        self.sample(handle, with_parts, Some(outcome), loaded);
+    }
+
+    fn sample(
+        &mut self,
+        handle: &Handle,
+        with_parts: WithParts<'_>,
+        outcome: Option<OutcomeLabel>,
+        loaded: &LoadedPolicy,
+    ) {
+        let Self { service, cells: worker, scratch, .. } = self;
+        let (occasion, cell) = match outcome {
+            Some(outcome) => (Occasion::Check, worker.checks(handle.api_number(), outcome)),
+            None => (Occasion::Report, worker.sampled_reports(handle.api_number())),
+        };
+
+        let due = DueSample { policy: &loaded.policy, handle, occasion, worker, cell };
+        service.take_sample(&due, &mut |evidence| {
+            // Only overrides need the time here.
+            let now = loaded.has_overrides().then(|| service.now());
+            let context = loaded.context(now.unwrap_or_default());
+            with_parts(&mut |part| evidence.examine(handle, part, occasion, &context, scratch));
+        });
+    }
+}
