@@ -1,10 +1,9 @@
 //! What requests have brought: their attributes, their routes and their clients' addresses. All of it
 //! has a fixed size.
 
-use core::hash::Hasher;
 use core::net::IpAddr;
-use std::hash::DefaultHasher;
 
+use crate::fingerprint::Fingerprint;
 use crate::text::attribute::Origin;
 
 use super::stand_in::STAND_IN_BYTES_MAX;
@@ -80,9 +79,7 @@ impl SeenAttribute {
         self.values += 1;
         self.stand_in = None;
         if !self.varies {
-            let mut hasher = DefaultHasher::new();
-            hasher.write(value);
-            let hash = hasher.finish();
+            let hash = Fingerprint::new().part(value).finish();
             self.varies = *self.first_hash.get_or_insert(hash) != hash;
         }
     }

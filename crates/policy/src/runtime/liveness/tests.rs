@@ -1,9 +1,14 @@
+//! Policies with one mistake each, and right ones that must stay quiet.
+
 use core::net::IpAddr;
 
 use super::stand_in::is_stand_in;
 use super::*;
+use crate::runtime::charge::Context;
+use crate::runtime::handle::Handle;
+use crate::runtime::request::Request;
+use crate::runtime::resolve::{RequestPart, Scratch};
 use crate::testing::{EXAMPLES, compile, compile_text};
-use crate::{Context, Handle, Request, RequestPart, Scratch};
 
 fn role_of(address: IpAddr) -> AddressRole {
     match address {
@@ -46,13 +51,14 @@ fn limit(keys: &str) -> String {
 #[test]
 fn what_never_applies_has_its_cause_and_its_skips() {
     let lacks = "its requests lack `k`";
+    let table = "limit.x.fixed.attr.k = { a = '1/s, 9/min', '*'.route = { '/b' = '1/s' } }";
     let ruled = limit("on = '/a'") + "\nbypass = [{ when = '/*' }]";
     for (policy, request, skipped, cause) in [
         (&*limit("per = ['k'], missing = 'skip'"), "/", 100, lacks),
         (&limit("on = { k = 'bot*' }"), "/", 100, lacks),
         ("deny = [{ when = { k = 'bot*' } }]", "/", 100, lacks),
-        ("limit.x.fixed.attr.k = { a = '1/s, 9/min' }", "/", 100, lacks),
-        ("limit.x.fixed.attr.k = { a = '1/s' }", "/ k=A", 0, "no entry for its requests"),
+        (table, "/", 100, lacks),
+        (table, "/ k=A", 0, "no entry for its requests"),
         (&limit("per = ['k']"), "/", 0, "lack `k`, and are denied"),
         (&limit("on = { k = 'bot*' }"), "/ k=Bot", 0, "`k` arrives, but no value has matched"),
         (&limit("on = '/a'"), "/auth", 0, "all were `GET /auth`"),
@@ -89,7 +95,7 @@ fn only_real_evidence_is_more_than_a_note() {
         (table, &["/ k=a", "/ k=b"], &[]),
         ("deny = [{ when = { k = 'bot*' } }]", &["/"], &[NoAttribute]),
         ("deny = [{ when = { k = 'bot*' } }]", &["/ k=firefox"], &[]),
-        ("deny = [{ when = { k = true } }]", &["/"], &[Note]),
+        ("deny = [{ when = { k = '*' } }]", &["/"], &[Note]),
         ("deny = [{ when = '/a', unless = { k = 's' } }]", &["/a"], &[NoAttribute]),
         ("deny = [{ when = '/a', unless = { k = 's' } }]", &["/a", "/", "/"], &[Note]),
         ("bypass = [{ when = { k = 's' } }]", &["/"], &[Note]),
