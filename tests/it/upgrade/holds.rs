@@ -166,6 +166,27 @@ fn only_gaps_from_after_the_upgrade_are_surely_too_low() {
     assert_eq!(pass_while_off(&fleet, 2, "later"), "too_low");
 }
 
+/// Regression: each link got the whole refund.
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_refund_beside_format_6_counts_once_on_a_chain_in_shadow_mode() {
+    let Some(old) = binary_of_format(6) else { return };
+    avoid_midnight();
+    let mut fleet = Fleet::plan("upgrade-shadow", POLICY, 3).patient();
+    fleet.binaries[2] = old;
+    fleet.init(3);
+    let node = fleet.node(0);
+    ask(node, "check sold /plan account=ada --cost 108 --id call");
+    operate(node, "override set sold.overage account=ada shadow");
+    ask(node, "adjust sold /plan account=ada --by -5 --id refund");
+
+    let units = ["plan", "overage"].map(|limit| {
+        operate(node, &format!("history totals sold account=ada --limit {limit}"))["units"].clone()
+    });
+    assert_eq!(units, [100, 3]);
+    fleet.assert_tables_are_equal();
+}
+
 fn serve(binary: &str, directory: &Directory) -> Daemon {
     let mut serve = command_of(binary, ["serve", "--listen", "127.0.0.1:0", "--data", "data"]);
     serve.args(["--policy", &directory.write("policy.toml", POLICY)]);

@@ -18,6 +18,7 @@ mod gaps;
 mod legacy;
 mod members;
 mod opening;
+mod overtaking;
 mod reserved;
 mod strict;
 

@@ -435,3 +435,38 @@ fn a_paid_check_waits_neither_for_orders_nor_for_other_customers() {
     shop.state.apply_at(check, operands, shop.now, &mut Default::default());
     assert_eq!(shop.totals()[0], [0, 7, 0]);
 }
+
+/// Regression: a call that was refunded before its late charge still cost overage, without a gap.
+#[test]
+fn a_refund_before_its_late_charge_gives_the_right_bill_or_a_gap() {
+    let sizes = [0, 3, 10, 16];
+    for [before, alone, between, after] in
+        (0..256).map(|n| [0, 2, 4, 6].map(|at| sizes[n >> at & 3]))
+    {
+        let mut shop = Shop::new([10, 100]);
+        shop.state.totals().follow_members(&[1, 2, 3], 0, shop.now);
+        shop.check(before).unwrap();
+        let in_plan = alone.min(10_u64.saturating_sub(before));
+        let mut late = vec![shop.links(in_plan)[0].without_chain()];
+        if alone > in_plan {
+            late.extend([shop.links(alone - in_plan)[2], shop.links(0)[0]]);
+        }
+
+        shop.amend(Amend::GiveBack(alone));
+        shop.check(between).unwrap();
+        let amend = Amend::Late(shop.now.into());
+        shop.apply(Command::Amend { charges: late.len() as u16, amend, id: None }, &late, None);
+        shop.check(after).unwrap();
+
+        let row = |customer: &crate::totals::Customer| {
+            (customer.units(TODAY).unwrap(), !customer.own_gaps(TODAY).is_empty())
+        };
+        let (overage, has_gap) = shop.state.totals().with_customer(key(2), row).unwrap_or_default();
+        let due = (before + between + after).saturating_sub(10).cast_signed();
+        let case = [before, alone, between, after];
+        assert!(overage <= due || has_gap, "{overage} for {case:?}");
+        assert!(!has_gap || alone > in_plan, "{case:?}");
+        // Calls at both sides of the partition may share included units.
+        assert!(overage == due || has_gap || between > 0, "{overage} for {case:?}");
+    }
+}

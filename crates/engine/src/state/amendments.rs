@@ -39,7 +39,11 @@ impl State {
         details: &mut Details,
     ) -> Result<Outcome, SessionError> {
         details.adjusted.clear();
-        let Some(id) = id else { return Ok(self.amend(charges, amend, pinned, stamp, details)) };
+        let Some(id) = id else {
+            let outcome = self.amend(charges, amend, pinned, stamp, details);
+            self.totals.note_refunds(charges, &details.adjusted);
+            return Ok(outcome);
+        };
 
         let now = stamp.now();
         let (mut sessions, done) = self.begin_once(id, now, &details.allowance)?;
@@ -62,6 +66,7 @@ impl State {
         let charges = &denied_debts::unpaid(charges, id, &sessions);
         let outcome = self.amend(charges, amend, pinned, stamp, details);
         if let Outcome::Amended(_) = outcome {
+            self.totals.note_refunds(charges, &details.adjusted);
             sessions.mark_done(id, None);
             if let RequestId::Text(id) = id {
                 sessions.text_ids.note_amended(id, charges, &details.adjusted);
@@ -184,11 +189,15 @@ impl State {
         }
 
         // A counter takes the units only while their window runs. The totals take them in any case.
+        let second = seconds_of(admitted.calendar);
         let mut counted = Vec::new();
         for charge in &billed {
             if charge.on.link().is_none_or(|link| link.rank > 0) {
                 let cost = if is_running(charge, admitted, now) { charge.cost } else { 0 };
-                counted.push(Charge { cost, ..*charge });
+                let used = pinned.read(charge, now).ok().and_then(|fill| fill.used());
+                let unreturned =
+                    used.map_or(0, |used| self.totals.unreturned(charge, second, used));
+                counted.push(Charge { cost: cost.saturating_sub(unreturned), ..*charge });
             }
         }
         let amend = Amend::Late(admitted);
@@ -200,6 +209,7 @@ impl State {
             for charge in &billed {
                 self.totals.count_amendment(charge, amend, Nanos::ZERO, now, &allowance);
             }
+            self.totals.note_overtaken(&billed, second, now, &allowance);
         }
         Ok(counters)
     }

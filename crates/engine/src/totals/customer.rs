@@ -25,7 +25,7 @@ const GAPS_MAX: usize = 16;
 // Replicas refuse totals by these sizes, so they must not depend on a compiler.
 const REMARK_BYTES: usize = 40;
 const GAP_BYTES: usize = 12;
-const ORIGINS_BYTES: usize = 24;
+const ORIGINS_BYTES: usize = 32;
 
 /// What one key was charged in one window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,6 +58,8 @@ pub struct Origins {
     pub carried_out: i64,
     /// The part of `carried` whose window is known. 0.4.0 did not record it.
     pub traced: i64,
+    /// What refunds have taken off a link's total, in a cluster (`billing/overtaking.rs`).
+    pub refunded: i64,
 }
 
 /// Where totals have put some units.
@@ -147,6 +149,16 @@ impl Customer {
     /// How many of a window's units are estimates that nobody settled.
     pub fn estimated(&self, window: Window) -> i64 {
         self.remark(window).map_or(0, |remark| remark.origins.estimated)
+    }
+
+    /// See [`Origins::refunded`].
+    pub(crate) fn refunded(&self, window: Window) -> i64 {
+        self.remark(window).map_or(0, |remark| remark.origins.refunded)
+    }
+
+    pub(crate) fn note_refund(&mut self, window: Window, units: i64) {
+        let refunded = &mut self.remark_mut(window).origins.refunded;
+        *refunded = refunded.saturating_add(units);
     }
 
     /// What was used in a window, with its corrections wherever they were booked.

@@ -227,6 +227,7 @@ impl SavedTotals {
                 estimated: take_word(bytes)?.cast_signed(),
                 carried_out: take_word(bytes)?.cast_signed(),
                 traced: take_word(bytes)?.cast_signed(),
+                refunded: take_word(bytes)?.cast_signed(),
             };
         }
         Some(())
@@ -315,8 +316,8 @@ impl Customer {
     pub fn encode_origins(&self, key: Key, out: &mut Vec<u8>) {
         put_key(key, out);
         for remark in &self.remarks {
-            let Origins { estimated, carried_out, traced } = remark.origins;
-            put_words(&[estimated, carried_out, traced].map(i64::cast_unsigned), out);
+            let Origins { estimated, carried_out, traced, refunded } = remark.origins;
+            put_words(&[estimated, carried_out, traced, refunded].map(i64::cast_unsigned), out);
         }
     }
 

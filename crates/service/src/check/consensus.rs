@@ -442,7 +442,8 @@ fn push_item(
     command: Command,
     group: &mut Group,
 ) -> ItemStage {
-    if !service.state.have_holds_begun() {
+    // An amendment denies nothing, and unsplit it would change each link by its whole amount.
+    if !service.state.have_holds_begun() && !matches!(command, Command::Amend { .. }) {
         let charges = requests.items[index].charges.clone();
         unsplit_shadowed(&mut requests.charges[charges]);
     }
