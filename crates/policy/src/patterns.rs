@@ -2,7 +2,8 @@
 //! warnings of what only looks like a pattern.
 
 use proptest::prelude::*;
-use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::quota::Quota;
 
 use super::testing::{SEED, compile_text};
 use super::*;
@@ -23,8 +24,15 @@ fn findings(api: &str) -> Result<String, String> {
     }
 }
 
+#[derive(Debug, PartialEq)]
+struct Charged {
+    key: Key,
+    quota: Quota,
+    cost: u64,
+}
+
 /// The charges of a request for `path`, with the attribute `n` if there is a value.
-fn charges(api: &str, path: &str, value: Option<&str>) -> Result<Vec<Charge>, String> {
+fn charges(api: &str, path: &str, value: Option<&str>) -> Result<Vec<Charged>, String> {
     let policy = compile_text(&text_of(api));
     let handle = policy.handle_of("a", None).unwrap();
     let values = handle.slots().iter().map(|slot| match &*slot.name {
@@ -40,7 +48,11 @@ fn charges(api: &str, path: &str, value: Option<&str>) -> Result<Vec<Charge>, St
         let scratch = &mut Scratch::default();
         handle.resolve(request, &Context::default(), scratch, &mut charges, &mut Vec::new())
     });
-    resolved.map(|_| charges).map_err(|error| error.describe(handle).to_string())
+    resolved.map_err(|error| error.describe(handle).to_string())?;
+    Ok(charges
+        .iter()
+        .map(|one| Charged { key: one.key, quota: one.quota, cost: one.cost })
+        .collect())
 }
 
 fn applies(on: &str, path: &str, value: &str) -> bool {

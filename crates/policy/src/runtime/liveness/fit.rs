@@ -174,6 +174,9 @@ impl Examined<'_> {
             Err(_) if !facts.names_tier => self.bit(limit.tier_slot),
             _ => return Fit::NoEntry,
         };
+        if let Some(scale) = &limit.scale {
+            reads.need(self.bit(scale.slot));
+        }
         self.look_up(&limit.costs, reads);
         for part in &limit.parts {
             self.look_up(&part.weights, reads);

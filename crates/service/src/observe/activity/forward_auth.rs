@@ -116,7 +116,10 @@ impl ForwardAuth {
             }
             (None, None, Some(prefix)) => &format!("{prefix}{dashed}"),
             (None, None, None) => {
-                let is_verified = matches!(name, "tier" | "account");
+                let mut of_quotas =
+                    api.limits().iter().flat_map(|limit| api.quota_attributes(limit));
+                let is_verified =
+                    matches!(name, "tier" | "account") || of_quotas.any(|own| own == name);
                 let more = if is_verified { ", verified_by_gateway = true" } else { "" };
                 return format!(
                     "name its header in the policy, as in `attribute.{name} = {{ header = \
