@@ -176,9 +176,9 @@ fn a_refund_beside_format_6_counts_once_on_a_chain_in_shadow_mode() {
     fleet.binaries[2] = old;
     fleet.init(3);
     let node = fleet.node(0);
-    ask(node, "check sold /plan account=ada --cost 108 --id call");
+    ask(node, "check sold /plan account=ada --cost 108 --request-id call");
     operate(node, "override set sold.overage account=ada shadow");
-    ask(node, "adjust sold /plan account=ada --by -5 --id refund");
+    ask(node, "adjust sold /plan account=ada --by=-5 --request-id refund");
 
     let units = ["plan", "overage"].map(|limit| {
         operate(node, &format!("history totals sold account=ada --limit {limit}"))["units"].clone()

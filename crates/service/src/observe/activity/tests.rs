@@ -203,7 +203,7 @@ fn the_percentage_from_memory_covers_ten_seconds_and_weighs_nodes_by_their_check
     let (worker, mut traffic) = (cells.worker(Protocol::Binary), traffic::Traffic::default());
     assert_eq!(MemoryUse::percent([traffic.memory_use()].into_iter()), None);
     for second in 0..30 {
-        (0..4).for_each(|_| worker.check(0, OutcomeLabel::Allow));
+        (0..4).for_each(|_| _ = worker.check(0, OutcomeLabel::Allow));
         worker.check(0, OutcomeLabel::Deny);
         worker.memory_answers(0).add(if second < 20 { 1 } else { 3 });
         traffic.observe(&cells, &RedisState::new(), &policy, Nanos::from_secs(second));
