@@ -31,10 +31,13 @@ const LAYERS: &[&str] = &[
 /// counts. Unit tests must follow this too.
 const ARROWS: &[(&str, &str)] = &[
     // Text, compiler and runtime import each other one way only. Tests may do otherwise.
-    ("crates/policy/src/text", "policy::text policy::maxima policy::datetime policy::path engine"),
+    (
+        "crates/policy/src/text",
+        "policy::text policy::maxima policy::datetime policy::path policy::range policy::segment engine",
+    ),
     (
         "crates/policy/src/runtime",
-        "policy::runtime policy::text policy::maxima policy::datetime policy::path \
+        "policy::runtime policy::text policy::maxima policy::datetime policy::path policy::range policy::segment \
          policy::fingerprint policy::testing engine",
     ),
     ("crates/platform/src/clock", "platform::clock engine"),

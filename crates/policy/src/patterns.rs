@@ -16,10 +16,14 @@ fn limit_on(on: &str) -> String {
     format!("limit.l = {{ on = {on}, fixed = '9/day' }}")
 }
 
+fn with_help(warning: &LoadError) -> String {
+    format!("{warning}; {}", warning.help.as_deref().unwrap_or_default())
+}
+
 /// All errors of an API, or else its warnings.
 fn findings(api: &str) -> Result<String, String> {
     match Policy::compile(&[Source { name: "p", text: &text_of(api) }], &SEED) {
-        Ok(policy) => Ok(policy.warnings().iter().map(ToString::to_string).collect()),
+        Ok(policy) => Ok(policy.warnings().iter().map(with_help).collect()),
         Err(errors) => Err(errors.to_string()),
     }
 }

@@ -177,7 +177,7 @@ mod tests {
             ("client_address", "10.0.0/24", "`10.0.0.0/24`"),
             ("client_address", "10.0.0.1-10.0.0.2", "10.0.0.2/32"),
             ("region", "eu ", "`eu`"),
-            ("agent", "^curl", "`*`"),
+            ("agent", "^curl", "`agent = { regex = '^curl' }`"),
             ("auth", "!session", "`except`"),
             ("method", "post", "`POST`"),
             ("path", "/users/:id", "`route = \"/users/:id\"`"),

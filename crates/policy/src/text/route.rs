@@ -351,11 +351,11 @@ mod tests {
     #[test]
     fn a_route_that_can_never_match_is_refused_with_the_right_one() {
         for (text, help) in [
-            ("GET /users/{id}", "`/users/:id`"),
+            ("GET /users/${id}", "`/users/:id`"),
             ("/users/<int:id>/posts", "`/users/:id/posts`"),
             ("/users/[user-id]", "`/users/:user_id`"),
             ("/users/{id:[0-9]+}", "`/users/:id`"),
-            ("/files/{name}.json", "`/files/:name`"),
+            ("/files/:name.json", "`{name}.json`"),
             ("/files/{path...}", "`/files/*`"),
             ("/files/[...path]", "`/files/*`"),
             ("/users/*/posts", "`:name`"),

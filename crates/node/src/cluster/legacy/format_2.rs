@@ -23,6 +23,9 @@ use crate::cluster::{LOG, system};
 use crate::config::LOG_BYTES_MAX_LOWEST;
 use crate::{StartError, load_policy};
 
+/// From this language on, braces in a route are a parameter. The release of format 2 takes them as text.
+const BRACES_LANGUAGE: u8 = 8;
+
 /// How much was converted.
 #[derive(Default)]
 pub(crate) struct Converted {
@@ -174,9 +177,15 @@ struct Policies {
 impl Policies {
     fn note_policy(&mut self, sources: &PolicySources, seed: &Seed) {
         self.last = Some(sources.version());
-        if let Err(errors) = sources.compile(seed) {
-            self.errors.insert(sources.version(), errors.to_string());
-        }
+        let errors = match sources.compile(seed) {
+            Err(errors) => errors.to_string(),
+            Ok(policy) if policy.language() >= BRACES_LANGUAGE => {
+                "a route has `{name}`, which the old version compares as text: write `:name`"
+                    .to_owned()
+            }
+            Ok(_) => return,
+        };
+        self.errors.insert(sources.version(), errors);
     }
 
     fn note_in_force(&mut self, version: u64) {
