@@ -4,54 +4,54 @@
 //! The sum of a chain's totals is right in either order, but who pays is not. So in a cluster, the
 //! total of a link remembers what was refunded, and a late charge looks at that.
 
-use crate::adjustment::Adjusted;
 use crate::allowance::Allowance;
+use crate::chain::are_linked;
 use crate::charge::Charge;
 use crate::time::Now;
-use crate::totals::{Booking, Cause, Concerned, Gap, Span, Window};
+use crate::totals::{Booking, Cause, Concerned, Gap, Origins, Span, Window};
 
 use super::{Totals, lock, signed};
 
-/// The total of a link that has had a refund.
-struct RefundedTotal {
-    /// Its units after the refunds.
-    paid: i64,
-    refunded: i64,
-}
-
 impl Totals {
-    /// Remembers what an adjustment of these charges has taken off the totals of links.
-    pub(crate) fn note_refunds(&self, charges: &[Charge], adjusted: &[Adjusted]) {
-        for link in charges.iter().filter(|charge| charge.on.link().is_some()) {
-            let own = adjusted.iter().find(|change| change.key == link.key.short());
-            let Some(Booking { window: Some(window), units: units @ ..0, is_carried: false }) =
-                own.and_then(|change| change.total)
-            else {
-                continue;
-            };
+    /// Remembers a booking on a link, if it is a refund.
+    pub(crate) fn note_refund(&self, link: &Charge, booking: Option<Booking>) {
+        self.remember(link, booking, |origins| &mut origins.refunded);
+    }
 
-            // Only a cluster has standings, and only from data format 7 on.
-            let mut head = lock(&self.head);
-            if head.standings.is_empty() {
-                return;
-            }
-            self.change(&mut head, link.key, |customer| {
-                if let Some(customer) = customer {
-                    customer.note_refund(window, units.saturating_neg());
-                }
-            });
+    /// The same for a middle link. A late charge on the last link names only the first beside it, so
+    /// the first remembers this too.
+    pub(crate) fn note_refund_after(&self, first: &Charge, booking: Option<Booking>) {
+        self.remember(first, booking, |origins| &mut origins.refunded_next);
+    }
+
+    fn remember(&self, link: &Charge, booking: Option<Booking>, sum: fn(&mut Origins) -> &mut i64) {
+        let Some(Booking { window: Some(window), units: units @ ..0, is_carried: false }) = booking
+        else {
+            return;
+        };
+
+        // Only a cluster has standings, and only from data format 7 on.
+        let mut head = lock(&self.head);
+        if head.standings.is_empty() || link.on.link().is_none() {
+            return;
         }
+        self.change(&mut head, link.key, |customer| {
+            if let Some(origins) = customer.as_mut().and_then(|known| known.origins_mut(window)) {
+                let sum = sum(origins);
+                *sum = sum.saturating_sub(units);
+            }
+        });
     }
 
     /// The refunded units that a counter with `used` units never got back, because it was empty then.
     /// A late charge leaves them out, or they would push later calls on to the next link.
     pub(crate) fn unreturned(&self, charge: &Charge, second: u32, used: u64) -> u64 {
-        let Some(total) = self.refunded_total(charge, second) else { return 0 };
-        signed(used).saturating_sub(total.paid).clamp(0, total.refunded).unsigned_abs()
+        let Some((paid, origins)) = self.paid_at(charge, second) else { return 0 };
+        signed(used).saturating_sub(paid).min(origins.refunded).max(0).unsigned_abs()
     }
 
-    /// Leaves a gap on each split chain in which a late charge has gone to a later link, although a
-    /// refund has made room on the first. That refund may have been for this very call.
+    /// Leaves a gap on each chain in which a late charge has gone to a later link, although a refund
+    /// has made room on an earlier one. That refund may have been for this very call.
     pub(crate) fn note_overtaken(
         &self,
         billed: &[Charge],
@@ -60,25 +60,25 @@ impl Totals {
         allowance: &Allowance,
     ) {
         let gap = Gap { cause: Cause::InDoubt, span: Span::at(second) };
-        for first in billed {
-            let Some(chain) = first.on.split_chain() else { continue };
-            let is_first = first.on.link().is_some_and(|link| link.rank == 0);
-            let total = self.refunded_total(first, second).filter(|_| is_first);
-            if total.is_none_or(|total| total.paid >= signed(first.quota.limit())) {
+        for first in billed.iter().filter(|link| link.on.link().is_some_and(|link| link.rank == 0))
+        {
+            let Some((paid, origins)) = self.paid_at(first, second) else { continue };
+            let has_room = origins.refunded > 0 && paid < signed(first.quota.limit());
+            if !has_room && origins.refunded_next == 0 {
                 continue;
             }
 
-            for link in billed.iter().filter(|link| link.on.split_chain() == Some(chain)) {
+            for link in billed.iter().filter(|link| are_linked(link, first)) {
                 self.note_gap(Concerned::by(link, second), gap, now, allowance);
             }
         }
     }
 
-    fn refunded_total(&self, charge: &Charge, second: u32) -> Option<RefundedTotal> {
+    /// What a charge's key has paid in the window of `second`, with the origins of that total.
+    fn paid_at(&self, charge: &Charge, second: u32) -> Option<(i64, Origins)> {
         let window = Window::counting(charge, second)?;
-        self.with_customer(charge.key, |customer| {
-            let refunded = customer.refunded(window);
-            (refunded > 0).then_some(RefundedTotal { paid: customer.paid_in(window)?, refunded })
+        self.with_customer(charge.key, |known| {
+            Some((known.paid_in(window)?, known.origins(window)))
         })?
     }
 }

@@ -470,3 +470,20 @@ fn a_refund_before_its_late_charge_gives_the_right_bill_or_a_gap() {
         assert!(overage == due || has_gap || between > 0, "{overage} for {case:?}");
     }
 }
+
+/// Regression: the refund went to the credits, and the call was billed as overage without a gap.
+#[test]
+fn a_refund_of_the_middle_link_before_a_late_charge_leaves_a_gap() {
+    for refunded in [0, 4] {
+        let mut shop = Shop::new([10, 100]);
+        shop.state.totals().follow_members(&[1, 2, 3], 0, shop.now);
+        shop.grant(1, 50, None).unwrap();
+        shop.check(60).unwrap();
+        shop.amend(Amend::GiveBack(refunded));
+
+        let late = Command::Amend { charges: 2, amend: Amend::Late(shop.now.into()), id: None };
+        shop.apply(late, &[shop.links(4)[2], shop.links(0)[0]], None);
+        let gaps = shop.state.totals().with_customer(key(2), |known| known.own_gaps(TODAY).len());
+        assert_eq!(gaps, Some(usize::from(refunded > 0)));
+    }
+}

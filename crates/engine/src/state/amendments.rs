@@ -39,11 +39,7 @@ impl State {
         details: &mut Details,
     ) -> Result<Outcome, SessionError> {
         details.adjusted.clear();
-        let Some(id) = id else {
-            let outcome = self.amend(charges, amend, pinned, stamp, details);
-            self.totals.note_refunds(charges, &details.adjusted);
-            return Ok(outcome);
-        };
+        let Some(id) = id else { return Ok(self.amend(charges, amend, pinned, stamp, details)) };
 
         let now = stamp.now();
         let (mut sessions, done) = self.begin_once(id, now, &details.allowance)?;
@@ -66,7 +62,6 @@ impl State {
         let charges = &denied_debts::unpaid(charges, id, &sessions);
         let outcome = self.amend(charges, amend, pinned, stamp, details);
         if let Outcome::Amended(_) = outcome {
-            self.totals.note_refunds(charges, &details.adjusted);
             sessions.mark_done(id, None);
             if let RequestId::Text(id) = id {
                 sessions.text_ids.note_amended(id, charges, &details.adjusted);
@@ -128,6 +123,7 @@ impl State {
             } else {
                 None
             };
+            self.totals.note_refund(charge, total);
 
             let has_units =
                 matches!(charge.quota.storage(), CounterStorage::Numbers | CounterStorage::Ring);

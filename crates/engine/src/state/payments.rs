@@ -231,6 +231,13 @@ impl State {
             payments.book(&chain, units, now)
         };
 
+        for (link, change) in chain.links.iter().zip(&changes) {
+            self.totals.note_refund(link, change.total);
+        }
+        if let [_, middle, _] = changes[..] {
+            self.totals.note_refund_after(&chain.links[0], middle.total);
+        }
+
         let has_changed = changes.iter().any(|change| change.units != 0);
         let held = payments.held(now);
         let mut adjusted = Vec::new();

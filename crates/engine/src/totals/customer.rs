@@ -25,7 +25,7 @@ const GAPS_MAX: usize = 16;
 // Replicas refuse totals by these sizes, so they must not depend on a compiler.
 const REMARK_BYTES: usize = 40;
 const GAP_BYTES: usize = 12;
-const ORIGINS_BYTES: usize = 32;
+const ORIGINS_BYTES: usize = 40;
 
 /// What one key was charged in one window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +60,8 @@ pub struct Origins {
     pub traced: i64,
     /// What refunds have taken off a link's total, in a cluster (`billing/overtaking.rs`).
     pub refunded: i64,
+    /// What refunds on its whole chain have taken off the next link, if another follows that.
+    pub refunded_next: i64,
 }
 
 /// Where totals have put some units.
@@ -151,14 +153,14 @@ impl Customer {
         self.remark(window).map_or(0, |remark| remark.origins.estimated)
     }
 
-    /// See [`Origins::refunded`].
-    pub(crate) fn refunded(&self, window: Window) -> i64 {
-        self.remark(window).map_or(0, |remark| remark.origins.refunded)
+    pub(crate) fn origins(&self, window: Window) -> Origins {
+        self.remark(window).map_or_else(Origins::default, |remark| remark.origins)
     }
 
-    pub(crate) fn note_refund(&mut self, window: Window, units: i64) {
-        let refunded = &mut self.remark_mut(window).origins.refunded;
-        *refunded = refunded.saturating_add(units);
+    /// `None` if the window has no total.
+    pub(crate) fn origins_mut(&mut self, window: Window) -> Option<&mut Origins> {
+        self.units(window)?;
+        Some(&mut self.remark_mut(window).origins)
     }
 
     /// What was used in a window, with its corrections wherever they were booked.

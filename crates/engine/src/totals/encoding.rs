@@ -228,6 +228,7 @@ impl SavedTotals {
                 carried_out: take_word(bytes)?.cast_signed(),
                 traced: take_word(bytes)?.cast_signed(),
                 refunded: take_word(bytes)?.cast_signed(),
+                refunded_next: take_word(bytes)?.cast_signed(),
             };
         }
         Some(())
@@ -316,8 +317,12 @@ impl Customer {
     pub fn encode_origins(&self, key: Key, out: &mut Vec<u8>) {
         put_key(key, out);
         for remark in &self.remarks {
-            let Origins { estimated, carried_out, traced, refunded } = remark.origins;
-            put_words(&[estimated, carried_out, traced, refunded].map(i64::cast_unsigned), out);
+            let Origins { estimated, carried_out, traced, refunded, refunded_next } =
+                remark.origins;
+            put_words(
+                &[estimated, carried_out, traced, refunded, refunded_next].map(i64::cast_unsigned),
+                out,
+            );
         }
     }
 
