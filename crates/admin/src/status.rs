@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use tollkeeper_engine::charge::LimitId;
+use tollkeeper_engine::time::Nanos;
 use tollkeeper_engine::time::UtcTime;
 use tollkeeper_platform::metrics::cells::{OutcomeLabel, Protocol};
 use tollkeeper_policy::version_text;
@@ -102,7 +103,10 @@ fn limits(service: &Service, loaded: &LoadedPolicy, share: u64) -> Vec<LimitStat
     limits.collect()
 }
 
-/// A note about the APIs without any check, if others have some. A gateway may name the wrong one.
+/// After this many seconds without any check, a single node gets a note.
+const IDLE_SECS_MIN: u64 = 45;
+
+/// A note about the APIs without any check. A gateway may name the wrong one, or not ask at all.
 fn unasked_apis(service: &Service, loaded: &LoadedPolicy) -> Option<String> {
     let mut unasked = Vec::new();
     for (name, number) in loaded.apis() {
@@ -110,6 +114,14 @@ fn unasked_apis(service: &Service, loaded: &LoadedPolicy) -> Option<String> {
         {
             unasked.push(name);
         }
+    }
+
+    let has_been_idle = service.uptime() >= Nanos::from_secs(IDLE_SECS_MIN)
+        && OutcomeLabel::ALL.into_iter().all(|outcome| service.cells().checks_of_all(outcome) == 0);
+    if has_been_idle && !service.is_in_cluster() {
+        let advice = "if there is traffic, see whether the gateway asks. Envoy does not if a request \
+                      lacks the header of an action without `skip_if_absent`";
+        return Some(format!("this node has had no check for any API: {advice}"));
     }
 
     let is_odd = !unasked.is_empty() && unasked.len() < loaded.apis().count();

@@ -50,6 +50,10 @@ impl<'a> Compiler<'a> {
             let message = format!("`{}` is not a host in normal form", text.value);
             let help = "write it in ASCII and without scheme, port or brackets: `shop.example`";
             self.errors.push_with_help(ErrorCode::NoMatch, text.span, message, help);
+        } else if host.starts_with('.') {
+            let message = format!("`{}` is compared as it is written", text.value);
+            let help = format!("its subdomains are `*{host}`");
+            self.errors.warn(ErrorCode::NoMatch, text.span, message, help);
         }
         host
     }

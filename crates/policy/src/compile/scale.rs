@@ -36,6 +36,16 @@ impl Compiler<'_> {
             self.errors.push_with_help(ErrorCode::Range, by.span, message, "lower `max`");
         }
 
+        let is_recorded = self.declared(&by.value).is_some_and(|known| known.is_of_account);
+        if text.otherwise.is_some() && text.charge.is_afterwards() && !is_recorded {
+            let message = format!(
+                "a report without `{}` gets the default quota, so the next link would pay too early",
+                by.value
+            );
+            let help = "record the number for each account, with `account = true`";
+            self.errors.warn(ErrorCode::Misplaced, by.span, message, help);
+        }
+
         Some(Scale { slot: self.attribute(&by.value), default, max })
     }
 }

@@ -272,7 +272,9 @@ impl Handle {
                 )
             }
             ValueProblem::Invalid if self.is_number(slot) => {
-                format!("attribute `{name}`{origin} must be a whole number")
+                let record =
+                    if self.is_of_account(slot) { ", also in the account's record" } else { "" };
+                format!("attribute `{name}`{origin} must be a whole number{record}")
             }
             ValueProblem::Invalid => {
                 format!("attribute `{name}`{origin} has a value that is not allowed")

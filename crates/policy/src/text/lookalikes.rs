@@ -171,6 +171,47 @@ fn has_inner_parameter(segment: &str) -> bool {
         && (is_named || is_glued)
 }
 
+/// The patterns that one with `{a,b}`, `[12]`, `{/optional}`, `:optional?` or `:id(.:format)` stands for.
+/// No policy that loads has any of these.
+pub(super) fn spelled_out(pattern: &str) -> Option<Vec<String>> {
+    if let Some(whole) = pattern.strip_suffix('?') {
+        let (before, _) = whole.rsplit_once("/:")?;
+        return Some(vec![before.to_owned(), whole.to_owned()]);
+    }
+
+    let (before, rest) = pattern.split_at(pattern.find(['{', '[', '('])?);
+    let (bracket, rest) = rest.split_at(1);
+    let (inner, after) = rest.split_once(['}', ']', ')'])?;
+    let choices: Vec<String> = match (bracket, before.rsplit_once('/')) {
+        ("(", Some((_, last))) if last.starts_with(':') && inner.starts_with(".:") => {
+            // The parameter takes the suffix too, and routes in a list must not overlap.
+            return Some(vec![format!("{before}{after}")]);
+        }
+        _ if after.starts_with(['+', '*', '{']) || before.contains('\\') => return None,
+        ("{", _) if inner.starts_with('/') => vec![String::new(), inner.to_owned()],
+        ("{", _) if inner.contains(',') && !inner.contains(':') => {
+            inner.split(',').map(str::to_owned).collect()
+        }
+        ("[", _) if whole_number(inner.as_bytes()).is_some() => {
+            inner.chars().map(String::from).collect()
+        }
+        _ => return None,
+    };
+    Some(choices.iter().map(|choice| format!("{before}{choice}{after}")).collect())
+}
+
+/// A path that has an expression in it, as one expression without its anchors.
+pub(super) fn as_regex(pattern: &str) -> String {
+    let bare = pattern.trim_start_matches(['~', '^']).trim_end_matches('$');
+    let segments = bare.split('/').map(|segment| match segment.strip_prefix(':').map(split_name) {
+        Some((_, own)) if own.starts_with('(') => own.to_owned(),
+        Some((_, text)) => format!("[^/]+{text}"),
+        None if segment == "*" => ".*".to_owned(),
+        None => segment.to_owned(),
+    });
+    segments.collect::<Vec<_>>().join("/")
+}
+
 /// A segment with `{name}` for each `:name`.
 pub(super) fn with_braces(segment: &str) -> String {
     let mut parts = segment.split(':');
@@ -268,10 +309,17 @@ fn between_slashes(text: &str) -> Option<String> {
     }
 }
 
-/// Our form of a text with `.*`, or with the `%` of SQL.
+/// Our form of a text with `.*`, `/**/*`, `contains "a"`, or the `%` of SQL.
 fn meant_glob(key: &str, text: &str) -> Option<String> {
     if text.ends_with('%') && text.contains(char::is_alphabetic) {
         return Some(text.replace('%', "*"));
+    }
+
+    if let Some(part) = text.strip_prefix("contains \"").and_then(|rest| rest.strip_suffix('"')) {
+        return Some(format!("*{part}*"));
+    }
+    if text.contains("/**/*") {
+        return Some(text.replace("/**/*", "/*"));
     }
 
     // The dot is meant in `10.0.*`, `*.shop.*` and the host `api.*`.
@@ -288,15 +336,19 @@ fn meant_list(key: &str, text: &str) -> Option<Vec<String>> {
     let braces =
         text.split_once('{').and_then(|(before, rest)| Some((before, rest.split_once('}')?)));
     let (before, (list, after)) = braces.unwrap_or(("", (text.trim_matches(['[', ']']), "")));
+    let list = list.trim_matches('"').replace("\" \"", ",");
     let list = list.replace(" or ", ",").replace(" OR ", ",").replace("||", ",");
     let values: Vec<&str> = list.split(['|', ',']).map(str::trim).collect();
 
-    let is_id = list.split_once('|').is_some_and(|(_, id)| {
-        id.len() >= ID_BYTES_MIN && id.bytes().all(|byte| byte.is_ascii_hexdigit())
+    let is_id = list.split_once('|').is_some_and(|(issuer, id)| {
+        (id.len() >= ID_BYTES_MIN || issuer.contains("auth"))
+            && id.bytes().all(|byte| byte.is_ascii_hexdigit())
     });
     let are_plain = values.iter().all(|value| match key {
         "path" => value.starts_with('/'),
-        _ => !value.is_empty() && !value.contains(['(', ')', '=', ';', '"']),
+        _ => {
+            !value.is_empty() && !value.ends_with('.') && !value.contains(['(', ')', '=', ';', '"'])
+        }
     });
     let whole = values.iter().map(|value| format!("{before}{value}{after}"));
     (values.len() > 1 && are_plain && !is_id).then(|| whole.collect())

@@ -5,7 +5,7 @@ use crate::path::{METHODS, normalize};
 use crate::segment::{Parameter, SegmentTemplate, is_parameter_name};
 
 use super::error::{TextProblem, did_you_mean};
-use super::lookalikes::with_braces;
+use super::lookalikes::{as_regex, spelled_out, with_braces};
 
 /// A method and a path pattern: `POST /v1/images/:id/cancel`, `GET *`, `/prompt/*`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,8 +36,9 @@ impl PathSegment {
             if is_parameter_name(name) {
                 return Ok(Self::Any(name.to_owned()));
             }
+            let is_beside_text = name.contains(['.', ':']) && !name.contains('(');
             let help = match with_braces(segment) {
-                meant if segment.contains('.') && SegmentTemplate::parse(&meant).is_some() => {
+                meant if is_beside_text && SegmentTemplate::parse(&meant).is_some() => {
                     format!("beside text, a parameter has braces: `{meant}`")
                 }
                 _ => "a segment that varies is written as `:id`".to_owned(),
@@ -48,6 +49,14 @@ impl PathSegment {
         if segment == ".*" {
             return Err(TextProblem::new("`.*` is a regular expression")
                 .with_help("write `*` for the rest of a path, or `:name` for one segment"));
+        }
+        if let Some(name) = segment.strip_prefix('*').filter(|name| is_parameter_name(name)) {
+            return Err(TextProblem::new(format!(
+                "the rest of a path cannot have the name `{name}`"
+            ))
+            .with_help(format!(
+                "write `*` alone, or `{{name}}{name}` for a segment that ends so"
+            )));
         }
         if segment.contains('*') {
             let help = format!(
@@ -105,7 +114,7 @@ impl Route {
             check_method(method)?;
         }
         let pattern = if pattern == "/*" { "*" } else { pattern };
-        check_no_regex(pattern)?;
+        check_not_foreign(pattern)?;
         if pattern != "*" && !pattern.starts_with('/') {
             let after_host = pattern.split_once("://").and_then(|(_, rest)| rest.split_once('/'));
             let help = match after_host {
@@ -239,6 +248,11 @@ pub(super) fn check_method(method: &str) -> Result<(), TextProblem> {
         return Ok(());
     }
     let problem = TextProblem::new(format!("`{method}` is not a method"));
+    if matches!(method, "~" | "~*" | "^~" | "=") {
+        let help =
+            "write `/a` for one path, `/a/*` for all below it, or `{ path = { regex = '…' } }`";
+        return Err(problem.with_help(help));
+    }
     if matches!(method, "*" | "ANY" | "ALL") {
         return Err(problem.with_help("a route without a method is for all of them"));
     }
@@ -257,7 +271,7 @@ pub(super) fn check_method(method: &str) -> Result<(), TextProblem> {
 
 /// Refuses a text that whole paths are compared with, if no path is like it. `*` is any text in it.
 pub(super) fn check_path(text: &str) -> Result<(), TextProblem> {
-    check_no_regex(text)?;
+    check_not_foreign(text)?;
     let route = with_colons(text).or_else(|| text.contains("/:").then(|| text.to_owned()));
     if let Some(route) = route {
         return Err(TextProblem::new(format!(
@@ -282,10 +296,19 @@ fn check_normal(pattern: &str) -> Result<(), TextProblem> {
         return Ok(());
     }
     let normal = &normal[added.len()..];
+    let hint = if pattern.contains('?') && pattern.contains('=') {
+        "; for the query, declare `attribute.NAME = { query = \"…\" }`".to_owned()
+    } else if pattern.ends_with('/') {
+        format!(", and `{normal}/*` is for the paths below it")
+    } else if !whole.starts_with('/') && pattern.contains('.') {
+        ", but a path has no host: for that, declare `attribute.NAME = { host = true }`".to_owned()
+    } else {
+        String::new()
+    };
     Err(TextProblem::new(format!(
         "`{pattern}` matches no request, since paths are compared in normal form"
     ))
-    .with_help(format!("the normal form is `{normal}`")))
+    .with_help(format!("the normal form is `{normal}`{hint}")))
 }
 
 /// Whether all brackets in a pattern are those of parameters such as `{id}`.
@@ -295,8 +318,13 @@ fn has_only_own_brackets(pattern: &str) -> bool {
         && with_braces.all(|segment| SegmentTemplate::parse(segment).is_some())
 }
 
-/// Refuses a pattern that only a regular expression would have.
-fn check_no_regex(pattern: &str) -> Result<(), TextProblem> {
+/// Refuses the alternatives of other routers, and what only a regular expression would have.
+fn check_not_foreign(pattern: &str) -> Result<(), TextProblem> {
+    if let Some(forms) = spelled_out(pattern) {
+        return Err(TextProblem::new(format!("`{pattern}` matches no request"))
+            .with_help(format!("list each form: {forms:?}")));
+    }
+
     // Other routers put expressions into their parameters, and `with_colons` helps with those.
     if pattern.contains(['{', '<']) {
         return Ok(());
@@ -304,7 +332,7 @@ fn check_no_regex(pattern: &str) -> Result<(), TextProblem> {
     if !["^", "|", "\\d", "\\w", "\\.", "]+", "]*"].iter().any(|part| pattern.contains(part)) {
         return Ok(());
     }
-    let regex = pattern.trim_start_matches('^').trim_end_matches('$');
+    let regex = as_regex(pattern);
     Err(TextProblem::new(format!("`{pattern}` matches no request"))
         .with_help(format!("an expression is written as `{{ path = {{ regex = '^{regex}$' }} }}`")))
 }

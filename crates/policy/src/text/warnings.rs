@@ -10,6 +10,7 @@ use super::code::ErrorCode;
 use super::comparison::{Comparison, ComparisonForm};
 use super::document::{ApiText, LimitText, MatchText};
 use super::error::{Errors, did_you_mean};
+use super::lookalikes::meant_range;
 use super::quota::QuotaText;
 use super::tree::Text;
 use super::words::Mode;
@@ -30,7 +31,10 @@ pub(super) fn check_condition(key: &Text, values: &[Comparison], errors: &mut Er
         .filter(|value| name == "status" && is_range(&value.value))
     {
         let message = format!("`{}` is compared as it is written", value.value);
-        let help = "write a list, in which `*` stands for any text: [\"401\", \"5*\"]";
+        let help = match meant_range(&value.value) {
+            Some(range) => format!("write `status = {range}`"),
+            None => "write a list, in which `*` stands for any text: [\"401\", \"5*\"]".to_owned(),
+        };
         errors.warn(ErrorCode::NoMatch, value.span, message, help);
     }
 }

@@ -108,6 +108,18 @@ impl Evidence {
 
     fn cause(&self, api: &Handle, guard: Guard, nearest: Fit) -> Option<String> {
         Some(match (nearest, guard) {
+            (Fit::OtherRoute, _) if self.attributes.get(1).is_some_and(|path| path.values == 0) => {
+                "requests come without a method and a path, and none had its class".to_owned()
+            }
+            (Fit::Present(set), _) => {
+                format!("all its requests had `{}`", api.slots[first(set)].name)
+            }
+            (Fit::OtherValue(set), _) if self.attributes[first(set)].is_constant() => {
+                format!(
+                    "`{}` has always had the same value, which does not match",
+                    api.slots[first(set)].name
+                )
+            }
             (Fit::OtherRoute, _) => {
                 format!("no request had its method and path{}", self.common_route(api))
             }
@@ -119,7 +131,10 @@ impl Evidence {
             }
             (Fit::ReportLacks(set), _) => format!("its reports {}", self.lack(api, first(set))),
             (Fit::OtherValue(set), _) => {
-                format!("`{}` arrives, but no value has matched", api.slots[first(set)].name)
+                format!(
+                    "`{}` arrives, but no value has matched as it is spelled",
+                    api.slots[first(set)].name
+                )
             }
             (Fit::Excepted, Guard::Rule(_)) => "`unless` has left out all its requests".to_owned(),
             (Fit::Excepted, _) => "`except` has left out all its requests".to_owned(),
@@ -293,7 +308,8 @@ impl Evidence {
             {
                 format!(
                     "the private `ip` {address}{}: if that is a balancer, {guard} counts its clients \
-                 as one; add it to --http-trusted, and have proxies append to X-Forwarded-For",
+                 as one; have the gateway trust it, or for forward-auth add it to --http-trusted, and \
+                     have proxies append to X-Forwarded-For",
                     if seen.varies { " or one of a few others" } else { "" }
                 )
             }
@@ -303,6 +319,11 @@ impl Evidence {
             ),
             Some(guard) if !seen.varies => {
                 format!("the same `{name}`, so {guard} cannot tell them apart by it")
+            }
+            Some(guard) if name != "ip" && seen.is_always_new() => {
+                format!(
+                    "what seems a new `{name}` each: if that is the id of a request, {guard} limits nobody"
+                )
             }
             _ => format!("a value of `{name}` that no table of {} lists", unlisted?.in_words(api)),
         };

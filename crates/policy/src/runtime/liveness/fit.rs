@@ -33,6 +33,8 @@ pub(super) enum Fit {
     #[default]
     OtherRoute,
     ConditionLacks(u32),
+    /// The condition is for requests without them.
+    Present(u32),
     OtherValue(u32),
     Excepted,
     /// The rule with this index has answered first.
@@ -157,6 +159,7 @@ impl Examined<'_> {
             (Fit::Applies, Fit::Applies) => Fit::Excepted,
             (_, Fit::Applies) => Fit::OtherRoute,
             (Fit::Applies, _) => self.fit_of_chosen(limit, reads),
+            (fit, _) if limit.skip_missing => fit,
             (fit, _) => {
                 reads.need(on.wanted);
                 fit
@@ -175,7 +178,8 @@ impl Examined<'_> {
             _ => return Fit::NoEntry,
         };
         if let Some(scale) = &limit.scale {
-            reads.need(self.bit(scale.slot));
+            // Its table has no entries, and takes every number.
+            reads.listed |= self.bit(scale.slot);
         }
         self.look_up(&limit.costs, reads);
         for part in &limit.parts {
@@ -289,6 +293,7 @@ impl Examined<'_> {
     fn test_condition(&self, condition: &Condition) -> Tested {
         let mut read = 0;
         let mut failed = 0;
+        let mut unwanted = 0;
         let mut is_unusual = false;
         for clause in &condition.tests {
             let bit = self.slot_of(clause).map_or(0, |slot| self.bit(slot));
@@ -300,15 +305,21 @@ impl Examined<'_> {
                 return Tested::default();
             }
             failed |= bit;
+            if matches!(clause, Clause::Lacks(_) | Clause::LacksTier) {
+                unwanted |= bit;
+            }
             is_unusual |= self.asks_for_oddity(clause);
         }
 
         let (fit, wanted) = match failed & self.real {
             _ if failed == 0 => return Tested { read, ..Tested::MATCH },
             0 => (Fit::ConditionLacks(failed), failed),
+            present if present & !unwanted == 0 => (Fit::Present(present), present),
             differing => (Fit::OtherValue(differing), differing),
         };
-        Tested { fit, read: wanted, wanted, usual: if is_unusual { 0 } else { wanted } }
+        let read = wanted;
+        let wanted = wanted & !unwanted;
+        Tested { fit, read, wanted, usual: if is_unusual { 0 } else { wanted } }
     }
 
     /// Whether a clause only asks that an attribute is there, or looks into the query.

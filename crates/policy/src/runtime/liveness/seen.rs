@@ -7,13 +7,16 @@ use crate::fingerprint::Fingerprint;
 use crate::text::attribute::Origin;
 
 use super::stand_in::STAND_IN_BYTES_MAX;
-use super::streak::Streak;
+use super::streak::{FEW_REQUESTS_MIN, Streak};
 
 /// A balancer has at most this many addresses.
 const PROXIES_MAX: usize = 16;
 
 /// A balancer usually has an address in each of up to three zones.
 const ZONES_MAX: usize = 3;
+
+/// How many of an attribute's first values are remembered, to see whether one comes again.
+const FIRST_VALUES_MAX: usize = 32;
 
 /// What is known about the address that counts as a request's client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,8 +41,10 @@ pub(super) struct SeenAttribute {
     pub(super) stand_in: Option<Excerpt>,
     pub(super) values: u64,
     pub(super) varies: bool,
+    /// Whether one of the first values has come again.
+    repeats: bool,
     /// A value may be a secret, so only its hash is kept.
-    first_hash: Option<u64>,
+    first_hashes: [Option<u64>; FIRST_VALUES_MAX],
 }
 
 /// The beginning of a value.
@@ -78,10 +83,22 @@ impl SeenAttribute {
     pub(super) fn note_value(&mut self, value: &[u8]) {
         self.values += 1;
         self.stand_in = None;
-        if !self.varies {
+        if !self.varies || !self.repeats {
             let hash = Fingerprint::new().part(value).finish();
-            self.varies = *self.first_hash.get_or_insert(hash) != hash;
+            self.repeats |= self.first_hashes.contains(&Some(hash));
+            insert(&mut self.first_hashes, hash);
+            self.varies = self.first_hashes[1].is_some();
         }
+    }
+
+    /// Whether many requests have had it, all with the same value.
+    pub(super) fn is_constant(&self) -> bool {
+        !self.varies && self.values >= FEW_REQUESTS_MIN
+    }
+
+    /// Whether many requests have had it, and none of the first values has come again.
+    pub(super) fn is_always_new(&self) -> bool {
+        !self.repeats && self.values >= 2 * FIRST_VALUES_MAX as u64
     }
 }
 

@@ -26,14 +26,15 @@ fn add(evidence: &mut Evidence, api: &Handle, request: &Request<'_>, context: &C
     evidence.conclude(&Sample { occasion, weight: 1, now: 0, role_of: &role_of }, &mut |_| {});
 }
 
-/// What 100 rounds of these requests show. `#` stands for the number of the round.
+/// What 100 rounds of these requests show. `#` stands for one of 40 numbers, and `§` for a new one.
 fn after(policy: &str, requests: &[&str]) -> (Vec<NeverApplied>, Vec<Finding>) {
     let policy = compile_text(&format!("schema = 1\n[api.a]\n{policy}\n"));
     let api = policy.handle_of("a", None).unwrap();
     let mut evidence = Evidence::new(api);
     for round in 0..100 {
         for request in requests {
-            let words = format!("method=GET path={}", request.replace('#', &round.to_string()));
+            let request = request.replace('#', &(round % 40).to_string());
+            let words = format!("method=GET path={}", request.replace('§', &round.to_string()));
             let mut values = vec![None; api.slots().len()];
             for (name, value) in words.split(' ').map(|word| word.split_once('=').unwrap()) {
                 values[api.slot(name).unwrap()] = Some(value.as_bytes());
@@ -60,7 +61,9 @@ fn what_never_applies_has_its_cause_and_its_skips() {
         (table, "/", 100, lacks),
         (table, "/ k=A", 0, "no entry for its requests"),
         (&limit("per = ['k']"), "/", 0, "lack `k`, and are denied"),
-        (&limit("on = { k = 'bot*' }"), "/ k=Bot", 0, "`k` arrives, but no value has matched"),
+        (&limit("on = { k = 'bot*' }"), "/ k=Bot#", 0, "no value has matched as it is spelled"),
+        (&limit("on = { k = 'bot*' }"), "/ k=Bot", 0, "the same value, which does not match"),
+        (&limit("on = { k = false }"), "/ k=1", 0, "all its requests had `k`"),
         (&limit("on = '/a'"), "/auth", 0, "all were `GET /auth`"),
         (&limit("on = '/a'"), "/v2/a#", 0, "all were `GET /v2/*`"),
         (&limit("except = '/a/*'"), "/a/b", 0, "`except` has left out all its requests"),
@@ -141,4 +144,22 @@ fn the_examples_raise_no_warning_or_alarm_under_the_requests_of_their_tests() {
         alarms.retain(|finding| finding.kind != FindingKind::Note);
         assert!(evidence.checks() > 0 && alarms.is_empty(), "{name}: {alarms:?}");
     }
+}
+
+#[test]
+fn a_key_that_never_repeats_and_an_optional_condition_are_only_notes() {
+    for (keys, request, words) in [
+        ("per = ['k']", "/ k=§", "the id of a request"),
+        ("on = { k = '1' }, missing = 'skip'", "/", "lack `k`"),
+    ] {
+        let (_, findings) = after(&limit(keys), &[request]);
+        let [Finding { kind: FindingKind::Note, sentence }] = &findings[..] else {
+            panic!("{findings:?}")
+        };
+        assert!(sentence.contains(words), "{sentence}");
+    }
+
+    let scaled = limit("scale = { by = 'k', default = 1, max = 9 }");
+    assert_eq!(after(&scaled, &["/ k=#"]).1, []);
+    assert_eq!(after(&scaled, &["/"]).1[0].kind, FindingKind::NoAttribute);
 }

@@ -127,7 +127,12 @@ impl ForwardAuth {
                 );
             }
         };
-        format!("check the name, and have the proxy set or pass on the header `{header}`")
+        let hint = if header.contains('_') {
+            "; nginx drops a client's header with `_` in its name"
+        } else {
+            ""
+        };
+        format!("check the name, and have the proxy set or pass on the header `{header}`{hint}")
     }
 
     /// A warning for each attribute of an API that no header can bring.
