@@ -116,7 +116,7 @@ fn alarms_need_evidence_and_end_with_their_cause() {
     let [well, hidden, relayed] = [(); 3].map(|()| serve_policy(&policy, &flags));
     let example = serve(&[TRUSTED, "--http-headers=team=X-Team"]);
     let good = |n: u8| format!("user-agent: a\r\nx-key: k{n}\r\nx-forwarded-for: 192.0.2.{n}");
-    for n in 0..80 {
+    for n in (0..40).chain(0..40) {
         authorize(&example, "/v1/usage", &format!("x-team: t{n}"));
         authorize(&well, "/", &good(n));
         authorize(&well, "/", "x-forwarded-for: 127.0.0.1");
