@@ -59,7 +59,7 @@ function gate.check(api)
   for _, header in ipairs(answer.headers) do ngx.header[header[1]] = header[2] end
   if answer.allowed then return pass() end
 
-  if answer.content_type then ngx.header["Content-Type"] = answer.content_type end
+  if answer.body then ngx.header["Content-Type"] = answer.content_type end
   ngx.status = answer.status
   ngx.print(answer.body or "")
   return ngx.exit(answer.status)
