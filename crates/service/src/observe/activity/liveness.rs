@@ -24,10 +24,10 @@ use crate::{Service, lock};
 use super::forward_auth::{ForwardAuth, scramble};
 
 /// The most checks of an API that are examined in a row.
-const ALLOWANCE_MAX: u64 = 2000;
+const ALLOWANCE_MAX: u64 = 1000;
 
 /// What the allowances of all busy APIs together gain in a second.
-const ALLOWANCE_PER_SECOND: u64 = 100;
+const ALLOWANCE_PER_SECOND: u64 = 20;
 
 /// Beyond the allowance, the greatest distance between samples grows by this much with each.
 const DISTANCE_STEP: u64 = 128;
