@@ -234,8 +234,8 @@ impl Forwarded {
             (None, None) => {
                 let header = header_of(attribute);
                 return format!(
-                    "start the server with --http-headers {attribute}={header}, and have the proxy \
-                     set this header"
+                    "give `attribute.{attribute}` a `header` in the policy, or start the server with \
+                     --http-headers {attribute}={header}, and have the proxy set this header"
                 );
             }
         };
