@@ -102,7 +102,8 @@ impl Policy {
     /// `unsettled` and `charge = "debt"`. Version 4 has `envoy`, and takes some names and settings
     /// that are errors up to version 3. Version 5 has `answer`, `delay` and more. Version 6 has
     /// `local`, `clear`, `keep`, `bearer`, `ietf-12`, `otherwise` and attributes of accounts. Version 7
-    /// has `final_after`, weighted sums, `split` and `prepaid`.
+    /// has `final_after`, weighted sums, `split` and `prepaid`. Version 8 has `header`, ranges,
+    /// regular expressions, `scale` and more.
     pub fn language(&self) -> u8 {
         let limits = self.handles.iter().flat_map(|handle| handle.limits());
         let calendars = limits.filter_map(|limit| Some(limit.calendar.as_ref()?.language()));

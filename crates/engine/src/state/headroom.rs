@@ -73,6 +73,9 @@ const MODEST_PERCENT: u64 = 92;
 /// Up to this percentage, less the claim of money, counters and sessions get their reserves.
 const RESERVED_PERCENT: u64 = MODEST_PERCENT + RESERVES_ON_TOP_PERCENT;
 
+/// By how much the free pieces of pools may exceed that percentage.
+const LAST_BLOCKS_BYTES: u64 = 128 << 10;
+
 /// While a node runs 0.3.0, all APIs share the memory for totals. New customers get totals while
 /// all totals take less than this percentage.
 const OLD_TOTALS_NEW_PERCENT: u64 = 40;
@@ -498,6 +501,15 @@ impl<'s> Headroom<'s> {
         self.fits(more, self.unreserved(MODEST_PERCENT)) && pinned.holds_few_permits(charge, now)
     }
 
+    /// Whether counters that need these bytes stay within [`Self::for_reserves`]. The rest of a
+    /// pool's last block may lie beyond that, because it is taken whether they use it or not.
+    fn fits_reserves(&self, pooled: Footprint) -> bool {
+        let needed = self.table_copies * pooled.total() + HEAP_COPIES * self.needed.heap;
+        let with_blocks = self.for_reserves().saturating_add(LAST_BLOCKS_BYTES);
+        let used_max = with_blocks.min(self.max.saturating_sub(self.claim()));
+        needed <= self.for_reserves() && self.bytes_of(pooled, self.needed.heap) <= used_max
+    }
+
     /// Whether the charge's limit stays within its reserve with one more counter, and counts that.
     fn take_from_reserve(&mut self, more: Demand, charge: &Charge, table: &Table) -> bool {
         let Charge { limit, quota, .. } = *charge;
@@ -508,7 +520,7 @@ impl<'s> Headroom<'s> {
         // permits not given yet. That estimate jumps when a larger concurrency limit gives its
         // first permit, although the existing counters cannot take that many.
         let pooled = table.needed_now() + self.added.pooled + more.pooled;
-        let fits = self.bytes_of(pooled, self.needed.heap) <= self.for_reserves()
+        let fits = self.fits_reserves(pooled)
             && keys * Footprint::key_bytes(quota.kind(), quota.limit())
                 <= self.state.budget.reserves.bytes_of(limit);
         if !fits {

@@ -130,7 +130,8 @@ impl Limit {
 
     /// The units of its largest quota that keeps a counter, or zero.
     pub fn units_max(&self) -> u64 {
-        self.counted_quotas().map(Quota::limit).max().unwrap_or_default()
+        let units = self.counted_quotas().map(Quota::limit).max().unwrap_or_default();
+        self.scale.map_or(units, |scale| units.saturating_mul(scale.max))
     }
 
     /// Those of its quotas that keep a counter.

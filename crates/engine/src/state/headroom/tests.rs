@@ -180,6 +180,24 @@ proptest! {
     }
 }
 
+/// Regression: a new block took the state past the mark for reserves, which then could not use it.
+#[test]
+fn a_reserve_can_use_the_block_that_its_pool_has_begun() {
+    let state = state();
+    let wide = Quota::sliding(1 << 20, HOUR).unwrap();
+    let limits = [(1, Quota::level(9).unwrap(), 0), (2, wide, 51), (3, wide, 38)];
+    let reserves = limits
+        .map(|(id, quota, keys)| Reserve::new(LimitId(id), keys, quota.kind(), quota.limit()));
+    state.set_reserves(reserves.to_vec());
+
+    for (id, quota, keys) in limits {
+        let charge =
+            |key| Charge { limit: LimitId(id), ..charge(u64::from(id) << 32 | key, quota, 1) };
+        assert!(flood(|key| check(&state, charge(key)).is_some()) as u64 >= keys, "limit {id}");
+    }
+    assert!(state.headroom(&state.table()).used() <= MAX);
+}
+
 #[test]
 fn a_replica_counts_what_the_pools_of_another_hold() {
     let state = state();
