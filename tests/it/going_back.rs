@@ -209,12 +209,6 @@ fn format_6_refuses_holds_and_grants_by_the_version_and_changes_nothing() {
     assert_refuses(6, &sold, |daemon| daemon.ask(&["reserve", "sold", "/", "user=ann"]).ok());
     let grant = ["credits", "grant", "sold.credits", "user=ann", "5", "--id", "order-1"];
     assert_refuses(6, &sold, |daemon| daemon.admin_command(&grant).ok());
-
-    let kept = POLICY.replace("per =", "keep = '9day', per =");
-    assert_refuses(6, &kept, |daemon| {
-        daemon.admin_command(&["override", "set", "shop.*", "*", "off"]).ok();
-        daemon.ask(&["check", "shop", "GET /", "key=k2"]).ok()
-    });
 }
 
 /// Under the policy, `change` stores something in the format after this one.

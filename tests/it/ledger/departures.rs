@@ -208,7 +208,10 @@ fn debts_on_a_limit_that_is_removed_meanwhile_leave_a_gap() {
 
     shop.fleet.restart(&[0]);
     shop.judge();
-    assert_eq!(shop.totals().gaps_of("local")[0].cause, "uncounted");
+    // Checks that were sent to the stopped leader leave a gap `in_doubt` besides.
+    let totals = shop.totals();
+    let gaps = totals.gaps_of("local");
+    assert!(gaps.iter().any(|gap| gap.cause == "uncounted"), "{gaps:?}");
 }
 
 /// Regression: the gap began when a leader missed the node, and there had been no leader.

@@ -393,10 +393,16 @@ fn put_gap(Gap { cause, span }: Gap, out: &mut Vec<u8>) {
     put_numbers(&[span.from, span.to], out);
 }
 
+/// A gap whose cause has an older form is stored twice in that form. 0.4.0 merges the two, so a single
+/// node can go back with it.
 fn put_gaps(gaps: &[Gap], out: &mut Vec<u8>) {
-    put_numbers(&[gaps.len() as u32], out);
-    for gap in gaps {
-        put_gap(*gap, out);
+    let stored = gaps.iter().flat_map(|&gap| match gap.cause.older() {
+        Some(cause) => core::iter::repeat_n(Gap { cause, ..gap }, 2),
+        None => core::iter::repeat_n(gap, 1),
+    });
+    put_numbers(&[stored.clone().count() as u32], out);
+    for gap in stored {
+        put_gap(gap, out);
     }
 }
 
@@ -423,7 +429,14 @@ fn take_gap(bytes: &mut &[u8]) -> Option<Gap> {
 }
 
 fn take_gaps<const MAX: usize>(bytes: &mut &[u8]) -> Option<Gaps<MAX>> {
-    take_list(bytes, take_gap).map(Gaps::from_iter)
+    let mut stored = take_list(bytes, take_gap)?.into_iter().peekable();
+    let mut gaps = Gaps::default();
+    while let Some(gap) = stored.next() {
+        let repeated = stored.next_if_eq(&gap);
+        let cause = repeated.and_then(|gap| gap.cause.newer()).unwrap_or(gap.cause);
+        gaps.insert(Gap { cause, ..gap });
+    }
+    Some(gaps)
 }
 
 /// Takes an earlier meter: the second at which it was replaced, and its name.
@@ -447,4 +460,24 @@ fn take_remark(bytes: &mut &[u8]) -> Option<Remark> {
 pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::from(u16::from_le_bytes(take(bytes)?));
     bytes.split_off(..length).filter(|_| length <= NAME_BYTES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_two_gaps_are_read_as_they_were_written() {
+        let causes = Cause::ALL.map(|(cause, _)| cause);
+        let causes = causes.into_iter().filter(|&cause| cause != Cause::NoLongerKept);
+        let gaps = causes.flat_map(|cause| [7, 900].map(|at| Gap { cause, span: Span::at(at) }));
+        for one in gaps.clone() {
+            for other in gaps.clone() {
+                let written = Gaps::<2>::from_iter([one, other]);
+                let mut bytes = Vec::new();
+                put_gaps(written.all(), &mut bytes);
+                assert_eq!(take_gaps(&mut &bytes[..]), Some(written));
+            }
+        }
+    }
 }

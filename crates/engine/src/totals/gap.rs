@@ -175,15 +175,27 @@ impl Cause {
     }
 
     /// The cause that stands for it in data format 6.
-    pub(crate) const fn in_format_6(self) -> Self {
+    pub(crate) fn in_format_6(self) -> Self {
         match self {
             Self::MaybeUncharged | Self::MaybeUnrefunded => Self::InDoubt,
-            Self::NoCapacity => Self::OldNoCapacity,
-            Self::Off => Self::OldOff,
-            Self::Shadow => Self::OldShadow,
-            Self::Uncounted => Self::OldUncounted,
-            known => known,
+            _ => self.older().unwrap_or(self),
         }
+    }
+
+    /// Its form before data format 7, which does not promise that a total is only too low.
+    pub(super) const fn older(self) -> Option<Self> {
+        match self {
+            Self::NoCapacity => Some(Self::OldNoCapacity),
+            Self::Off => Some(Self::OldOff),
+            Self::Shadow => Some(Self::OldShadow),
+            Self::Uncounted => Some(Self::OldUncounted),
+            _ => None,
+        }
+    }
+
+    /// The cause of which it is the [older](Cause::older) form.
+    pub(super) fn newer(self) -> Option<Self> {
+        Self::ALL.into_iter().map(|(cause, _)| cause).find(|cause| cause.older() == Some(self))
     }
 
     /// Its word in exports.
@@ -220,9 +232,9 @@ impl<const MAX: usize> Gaps<MAX> {
         &self.0
     }
 
-    /// Whether one has a cause that data format 6 lacks.
+    /// Whether one has a cause that data format 6 cannot store.
     pub(super) fn need_format_7(&self) -> bool {
-        self.0.iter().any(|gap| gap.cause != gap.cause.in_format_6())
+        self.0.iter().any(|gap| matches!(gap.cause, Cause::MaybeUncharged | Cause::MaybeUnrefunded))
     }
 
     /// The parts of the gaps that lie in a window.
