@@ -148,15 +148,18 @@ fn every_frontend_sends_the_policys_type_once_and_the_wait_after_the_denial() {
                 denied = { type = 'text', body = '<p>{attr.user} {retry_after}' }\n\
                 headers.denied.content-TYPE = 'text/html'\n";
     let directory = Directory::new("content-type");
-    let flags = ["--for-tests", "--http-trusted", "127.0.0.1", "--http-headers", "user=X-User"];
+    let flags = ["--http-trusted", "127.0.0.1", "--http-headers", "user=X-User"];
+    let began = std::time::Instant::now();
     let daemon = serve_policy(&directory.write("shop.toml", text), &flags);
+    let assert_is_rest_of_day = |seconds: u64| {
+        let rest = 86_400 - began.elapsed().as_secs()..=86_400;
+        assert!(rest.contains(&seconds), "{seconds}");
+    };
 
     let headers = ["x-forwarded-method: GET", "x-forwarded-uri: /", "x-user: <a"];
     let [_, denied] = [(); 2].map(|()| daemon.request("GET", "/v1/authorize", &headers, ""));
-    assert_eq!(
-        (denied.header("content-type"), &*denied.body),
-        (Some("text/html"), "<p>&lt;a 86400")
-    );
+    assert_eq!(denied.header("content-type"), Some("text/html"));
+    assert_is_rest_of_day(denied.body.strip_prefix("<p>&lt;a ").unwrap().parse().unwrap());
     assert_eq!(denied.head.to_lowercase().matches("content-type").count(), 1);
     let refused = daemon.request("GET", "/v1/authorize", &headers[..2], "");
     assert_eq!((refused.status, refused.header("content-type")), (400, Some("application/json")));
@@ -164,19 +167,24 @@ fn every_frontend_sends_the_policys_type_once_and_the_wait_after_the_denial() {
     let check = r#"{"api":"shop","method":"GET","path":"/","attributes":{"user":"b"}}"#;
     let [_, report] = [(); 2].map(|()| http::post(daemon.http(), "/v1/check", check).json());
     assert_eq!(report["content_type"], "text/html");
-    assert_eq!(report["headers"], json!({"Retry-After": "86400", "Cache-Control": "no-store"}));
+    let wait = report["headers"]["Retry-After"].as_str().unwrap();
+    assert_is_rest_of_day(wait.parse().unwrap());
+    assert_eq!(report["headers"], json!({"Retry-After": wait, "Cache-Control": "no-store"}));
 
     let check = b"TOLL.CHECK shop GET / user c\r\nQUIT\r\n";
     let [_, reply] = [(); 2].map(|()| http::send(daemon.resp(), check).to_lowercase());
     assert_eq!(reply.matches("content-type").count(), 1, "{reply}");
-    assert!(reply.contains("text/html") && reply.contains("_ms\r\n:86400000\r\n"), "{reply}");
+    assert!(reply.contains("text/html"), "{reply}");
+    let millis = reply.split_once("_ms\r\n:").unwrap().1.lines().next().unwrap();
+    assert_is_rest_of_day(millis.parse::<u64>().unwrap().div_ceil(1000));
 
     let entries = [("method", "GET"), ("path", "/"), ("user", "d")];
     let mut envoy = grpc::Client::connect(&daemon);
     let [_, answer] = [(); 2].map(|()| envoy.ask("shop", &[grpc::descriptor(&entries)]));
     let types = answer.headers.iter().filter(|header| header.key == "content-type");
     assert_eq!(types.map(|header| &header.value).collect::<Vec<_>>(), ["text/html"]);
-    assert_eq!(answer.statuses[0].until_reset.as_ref().unwrap().seconds, 86_400);
+    let until_reset = answer.statuses[0].until_reset.as_ref().unwrap();
+    assert_is_rest_of_day(until_reset.seconds.unsigned_abs());
 }
 
 /// Once, 130 of 130 requests passed without a word because the gateway sent an attribute under
