@@ -31,8 +31,8 @@ pub struct Allowance {
     pub max: u64,
     /// Whether the command is for an account that an operator has recorded.
     pub is_for_account: bool,
-    /// Whether it is no longer known if the command is for such an account, as with the arrears of
-    /// a node.
+    /// Whether it is no longer known if the command is for such an account, as with the
+    /// [arrears](crate::local) of a node.
     pub may_be_for_account: bool,
 }
 

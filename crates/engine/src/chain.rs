@@ -23,6 +23,13 @@ use super::quota::Quota;
 /// The most links of a chain.
 pub const LINKS_MAX: u8 = 3;
 
+/// The bits of one rank in [`Payers`].
+const RANK_BITS: u32 = 2;
+const RANK_MASK: u16 = (1 << RANK_BITS) - 1;
+
+/// How many chains of a check [`Payers`] has room for.
+const REMEMBERED_CHAINS: usize = (u16::BITS / RANK_BITS) as usize;
+
 /// The rank of the link that has paid last in each of the first eight chains of a check. Each rank
 /// takes two bits, and the first chain has the lowest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,14 +46,14 @@ impl Payers {
     /// among them gets its first link.
     pub fn among<'c>(charges: impl Iterator<Item = &'c Charge>) -> Self {
         let links = charges.filter_map(|charge| charge.on.link());
-        let mut ranks = [0; 8];
+        let mut ranks = [0; REMEMBERED_CHAINS];
         for link in links {
             if let Some(last) = ranks.get_mut(usize::from(link.chain)) {
                 *last = link.rank.max(*last);
             }
         }
 
-        Self(ranks.iter().rfold(0, |bits, rank| bits << 2 | u16::from(*rank)))
+        Self(ranks.iter().rfold(0, |bits, rank| bits << RANK_BITS | u16::from(*rank)))
     }
 
     /// Whether a refund concerns a charge: the charge was made, or its chain splits costs. `None`:
@@ -58,13 +65,19 @@ impl Payers {
     /// Whether a charge is known to be a link after the last one that has paid in its chain.
     pub fn ends_before(self, charge: &Charge) -> bool {
         let Some(Link { chain, rank, .. }) = charge.on.link() else { return false };
-        self.0.checked_shr(2 * u32::from(chain)).is_some_and(|ranks| ranks & 3 < u16::from(rank))
+        self.last_rank(chain).is_some_and(|last| last < u16::from(rank))
     }
 
     /// Whether a charge is the link that paid last in its chain, or is in no chain.
     fn is_last(self, charge: &Charge) -> Option<bool> {
         let Some(Link { chain, rank, .. }) = charge.on.link() else { return Some(true) };
-        Some(self.0.checked_shr(2 * u32::from(chain))? & 3 == u16::from(rank))
+        Some(self.last_rank(chain)? == u16::from(rank))
+    }
+
+    /// The rank of the link that has paid last in a chain, if that chain is remembered.
+    #[inline]
+    fn last_rank(self, chain: u8) -> Option<u16> {
+        Some(self.0.checked_shr(RANK_BITS * u32::from(chain))? & RANK_MASK)
     }
 
     /// Makes later readings of the same charges show these payers.

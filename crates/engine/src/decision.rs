@@ -7,7 +7,7 @@
 use core::fmt;
 
 use super::charge::{Charge, Effect, LimitId};
-use super::kinds::{Fill, NextUnit, USED_MAX};
+use super::kinds::{Fill, FractionLeft, NextUnit, USED_MAX};
 use super::permit::Permit;
 use super::quota::Quota;
 use super::time::{Nanos, Now};
@@ -79,7 +79,8 @@ pub struct Reading {
     pub quota: Quota,
     /// The fill of the counter, with what the check has charged.
     pub fill: Fill,
-    /// Units that the check asked for. If a link of a split chain pays, its part of them.
+    /// Units that the check asked for. If a link of a [split chain](crate::payment) pays, its part
+    /// of them.
     pub cost: u64,
     /// Whether this limit alone would have allowed the request.
     pub fits: bool,
@@ -140,7 +141,7 @@ impl Reading {
 
     /// How much of the quota is used, in whole percent from 0 to 100.
     pub fn percent_used(&self) -> u8 {
-        let (remaining, limit) = self.quota.fraction_left(&self.fill);
+        let FractionLeft { remaining, limit } = self.quota.fraction_left(&self.fill);
         (limit.saturating_sub(remaining).saturating_mul(100) / limit.max(1)) as u8
     }
 
@@ -288,29 +289,20 @@ fn first_hardest(readings: &[Reading]) -> Option<usize> {
     hardest.map(|(index, _)| index)
 }
 
-/// The first enforced limit among those with the smallest fraction left. Fractions are compared as
-/// fractions, without division.
+/// The first enforced limit among those with the smallest fraction left.
 fn first_with_least_left(readings: &[Reading]) -> Option<usize> {
-    // The index of a reading, and the numerator and denominator of the fraction that it has left.
-    let mut least: Option<(usize, u64, u64)> = None;
+    let mut least: Option<(usize, FractionLeft)> = None;
     for (index, reading) in readings.iter().enumerate() {
         if reading.effect != Effect::Enforce {
             continue;
         }
 
-        let (remaining, limit) = reading.quota.fraction_left(&reading.fill);
-        let is_less = match least {
-            None => true,
-            Some((_, least_remaining, least_limit)) => {
-                u128::from(remaining) * u128::from(least_limit)
-                    < u128::from(least_remaining) * u128::from(limit)
-            }
-        };
-        if is_less {
-            least = Some((index, remaining, limit));
+        let left = reading.quota.fraction_left(&reading.fill);
+        if least.is_none_or(|(_, least_left)| left.is_less_than(least_left)) {
+            least = Some((index, left));
         }
     }
-    least.map(|(index, ..)| index)
+    least.map(|(index, _)| index)
 }
 
 /// Why the engine did not decide. Nothing was charged.
@@ -342,7 +334,8 @@ pub enum Refusal {
         /// The number that was asked for.
         used: u64,
     },
-    /// Caller: only grants and revocations change what a customer has paid for.
+    /// Caller: only [grants](crate::credits::Grant) and revocations change what a customer has paid
+    /// for.
     #[error(
         "a prepaid balance cannot be reset or set; use `tollkeeper credits grant` or \
          `tollkeeper credits revoke`"

@@ -82,7 +82,7 @@ pub struct Details {
     pub adjusted: Vec<Adjusted>,
     /// The memory for the next command. Whoever applies it sets this.
     pub allowance: Allowance,
-    /// The commands before it that wait for shareholders.
+    /// The commands before it that wait for [shareholders](crate::memory::Shareholder).
     pub(super) waits: Waits,
 }
 

@@ -79,6 +79,9 @@ pub mod state;
 #[cfg(not(table_model))]
 pub mod local;
 
+#[cfg(not(table_model))]
+mod legacy;
+
 pub mod hex;
 
 pub mod cold_sort;

@@ -2,7 +2,7 @@
 //!
 //! | command | units | window |
 //! | --- | --- | --- |
-//! | check | its cost, if it [is billed](is_billed) | the current one |
+//! | check | its cost, if it [is billed](crate::totals::is_billed) | the current one |
 //! | report, adjustment | as it says | the current one |
 //! | late charge, flush of a shareholder | its cost | that of the admission |
 //! | refund | as it says, even below zero | that of the charge |
@@ -36,7 +36,7 @@ use crate::kinds::Boundaries;
 use crate::quota::Quota;
 use crate::time::{Nanos, Now, SECOND, Timestamp};
 use crate::totals::{
-    Booking, Cause, Gap, SeriesId, Span, Window, is_billed, page_of, seconds_of, units_of_check,
+    Booking, Cause, Gap, SeriesId, Span, Window, page_of, seconds_of, units_of_check,
 };
 
 use super::opening::TotalName;
@@ -85,7 +85,8 @@ impl Totals {
         }
     }
 
-    /// Adds what a decided check has charged to the totals of its kept limits.
+    /// Adds what a decided check has charged to the totals of its
+    /// [kept limits](crate::totals::KeptLimit).
     #[inline(never)]
     pub(crate) fn count_check(
         &self,
@@ -97,7 +98,7 @@ impl Totals {
         let Decision { verdict, now, .. } = *decision;
         for (charge, reading) in charges.iter().zip(readings) {
             let units = units_of_check(charge, reading, verdict);
-            if units == 0 || !(is_billed(charge, verdict) || self.has_old_rules()) {
+            if units == 0 || !self.bills(charge, verdict) {
                 continue;
             }
             if self.is_new_link(charge) {
@@ -108,11 +109,12 @@ impl Totals {
         }
     }
 
-    /// Whether a charge is a later link of a split chain, and has paid nothing for its customer.
+    /// Whether a charge is a later link of a [split chain](crate::payment), and has paid nothing
+    /// for its customer.
     #[inline]
     fn is_new_link(&self, charge: &Charge) -> bool {
         matches!(charge.on, ChargeOn::Link(Link { rank: 1.., sharing: Sharing::Split, .. }))
-            && self.has_format_7()
+            && self.knows_customers_across_links()
             && self.with_customer(charge.key, |_| ()).is_none()
     }
 
@@ -240,7 +242,7 @@ impl Totals {
         now: Now,
         allowance: &Allowance,
     ) {
-        let takes_unkept = self.is_in_use() && !self.has_old_rules();
+        let takes_unkept = self.is_in_use() && self.corrects_ended_series();
         for (charge, units) in changes {
             if takes_unkept || self.series_of(charge.limit).is_some() {
                 let added = Units { window: Window::first(&charge), units, is_reserved: true };
@@ -249,8 +251,8 @@ impl Totals {
         }
     }
 
-    /// Counts the flush of a shareholder, a node that answers from memory. The units go to the
-    /// windows in which the shareholder resolved the charges.
+    /// Counts the flush of a [shareholder](crate::memory::Shareholder), a node that answers from
+    /// memory. The units go to the windows in which the shareholder resolved the charges.
     #[inline(never)]
     pub(crate) fn count_flushed(&self, charges: &[Charge], now: Now, allowance: &Allowance) {
         for charge in charges.iter().filter(|charge| self.series_of(charge.limit).is_some()) {
@@ -302,7 +304,7 @@ impl Totals {
 
     /// The window that counts what was used at `second`.
     fn window_at(&self, charge: &Charge, second: u32) -> Option<Window> {
-        if self.has_old_rules() {
+        if !self.dates_corrections() {
             return Window::at(charge, second);
         }
         Window::counting(charge, second).or_else(|| self.stored_window_at(charge.key, second))
@@ -386,14 +388,14 @@ impl Totals {
             // If a refund finds no memory, a total that is created later is too high.
             let cause = if units < 0 { Cause::InDoubt } else { Cause::NoCapacity };
             let missed = Gap { cause, span: Span::at(now) };
-            self.open(&mut head, TotalName { series, key, window }, missed, at, allowance)?;
+            self.create_total(&mut head, TotalName { series, key, window }, missed, at, allowance)?;
         }
 
         let booking = Booking { window, units, is_carried: original_window.is_none() };
         self.change(&mut head, key, |customer| {
             let customer = customer.as_mut()?;
             customer.book(booking);
-            if booking.is_carried && self.has_format_7() {
+            if booking.is_carried && self.traces_carried_units() {
                 customer.trace(booking, added.window);
             }
             if let Some(window) = window {

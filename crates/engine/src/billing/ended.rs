@@ -1,9 +1,10 @@
 //! What a [`Series`] still takes after it has ended, because its limit was removed or renamed, has
 //! another `per`, or has lost its `keep`.
 //!
-//! Corrections reach the totals that exist, since their keys lead to them. No number of a limit
-//! leads to an ended series, so it gets no new total. A correction that would need one leaves a gap
-//! in each series that it may have been meant for.
+//! A late charge or a refund finds an existing total by its key, and corrects it. But a new total
+//! finds its series by the number of its limit, and an ended series has no such number any more. So
+//! it gets no new total. A correction that would need one leaves a gap in each series that it may
+//! have been meant for.
 
 use crate::charge::Amend;
 use crate::key::Key;
@@ -13,15 +14,6 @@ use crate::totals::{Cause, Direction, Gap, SavedTotals, Series, SeriesId, Span, 
 use super::{Totals, Units, lock};
 
 impl Totals {
-    /// Whether an amendment changes the totals of a limit that is no longer kept.
-    pub(super) fn corrects_unkept(&self, amend: Amend) -> bool {
-        match amend {
-            Amend::Late(_) | Amend::Refund { .. } => !self.has_old_rules(),
-            Amend::GiveBack(_) => self.has_format_7(),
-            Amend::Add(_) | Amend::AddCost | Amend::Set(_) => false,
-        }
-    }
-
     /// Leaves a gap for a late charge or a refund that has found no total.
     #[cold]
     pub(super) fn note_missed_correction(&self, key: Key, amend: Amend, missed: Units, now: Now) {
@@ -38,14 +30,18 @@ impl Totals {
     }
 
     pub(super) fn has_series_that_ended_since(&self, second: u32) -> bool {
-        self.has_format_7()
+        self.records_gaps_of_ended_series()
             && lock(&self.head).series.values().any(|series| has_ended_since(series, second))
     }
 
     /// Records the gap of all customers of a limit in the series that it had before, with other
     /// keys.
     pub(super) fn mark_predecessors(&self, head: &mut SavedTotals, id: SeriesId, gap: Gap) {
-        let Some(present) = head.series.get(&id).filter(|_| self.has_format_7()) else { return };
+        if !self.records_gaps_of_ended_series() {
+            return;
+        }
+
+        let Some(present) = head.series.get(&id) else { return };
         let api = present.api.clone();
         let limit = present.limit.clone();
         for series in head.series.values_mut() {
@@ -56,9 +52,10 @@ impl Totals {
         }
     }
 
-    /// Records the gap of a limit that is not kept: for a customer who lacks the total, or for all.
+    /// Records the gap of a limit that is not kept: for the customer with `key`, who lacks the
+    /// total, or for all customers if there is no key.
     pub(super) fn mark_ended_series(&self, head: &mut SavedTotals, key: Option<Key>, gap: Gap) {
-        if !self.has_format_7() {
+        if !self.records_gaps_of_ended_series() {
             return;
         }
 
@@ -71,8 +68,10 @@ impl Totals {
                 Some(own) => own == *id && (was_kept_then || may_be_too_high),
                 None => was_kept_then,
             };
+            if !is_concerned {
+                continue;
+            }
             match key {
-                _ if !is_concerned => {}
                 Some(_) => series.record.refused.insert(gap),
                 None => series.record.gaps.insert(gap),
             }

@@ -74,8 +74,8 @@ impl Totals {
         });
     }
 
-    /// If a customer has no name, copies the name from another link of its split chain. A
-    /// settlement can create a customer, but brings no name.
+    /// If a customer has no name, copies the name from another link of its
+    /// [split chain](crate::payment). A settlement can create a customer, but brings no name.
     pub(crate) fn copy_name(&self, key: Key, links: &[Charge]) {
         let name_of = |key| {
             self.with_customer(key, |customer| Some((customer.shown?, customer.name.clone())))?
@@ -91,28 +91,23 @@ impl Totals {
         let mut head = lock(&self.head);
         if let Some(erased) = self.change(&mut head, key, Option::take)
             && let Some(series) = head.series.get_mut(&erased.series)
-            && !self.has_old_rules()
+            && self.records_edits_and_erasures()
         {
             series.record.erasures = series.record.erasures.wrapping_add(1);
         }
     }
 
     /// Whether a gap for these totals in this span may be recorded.
-    pub fn has(&self, Concerned { limit, total }: Concerned, span: Span) -> bool {
+    pub fn may_record_gap(&self, Concerned { limit, total }: Concerned, span: Span) -> bool {
         self.series_of(limit).is_some()
             || total.is_some_and(|(key, window)| self.series_of_total(key, Some(window)).is_some())
             || self.has_series_that_ended_since(span.from)
     }
 
-    /// The gap with a cause that all members know.
-    pub(crate) fn as_known(&self, gap: Gap) -> Gap {
-        if self.has_format_7() { gap } else { Gap { cause: gap.cause.in_format_6(), ..gap } }
-    }
-
     /// Whether one customer's total has this gap already.
     pub fn has_gap(&self, concerned: Concerned, gap: Gap) -> bool {
         let Some((key, window)) = concerned.total else { return false };
-        let gap = self.as_known(gap);
+        let gap = self.gap_that_all_know(gap);
         let covers = |known: &Gap| known.cause == gap.cause && known.span.covers(gap.span);
         self.with_customer(key, |customer| customer.own_gaps(window).iter().any(covers))
             == Some(true)
@@ -121,29 +116,29 @@ impl Totals {
     /// Records a gap. A customer who has no total for it gets one without units.
     #[cold]
     pub fn note_gap(&self, concerned: Concerned, gap: Gap, now: Now, allowance: &Allowance) {
-        let gap = self.as_known(gap);
+        let gap = self.gap_that_all_know(gap);
         let mut head = lock(&self.head);
-        if self.has_old_rules() {
+        if self.marks_whole_limits() {
             return self.note_gap_as_format_5(&mut head, concerned.limit, gap, now);
         }
 
-        let kept = self.series_of(concerned.limit);
+        let current_series = self.series_of(concerned.limit);
         let Some((key, window)) = concerned.total else {
-            if let Some(id) = kept {
+            if let Some(id) = current_series {
                 self.mark_predecessors(&mut head, id, gap);
             }
-            match kept.and_then(|id| head.series.get_mut(&id)) {
+            match current_series.and_then(|id| head.series.get_mut(&id)) {
                 Some(series) => series.record.gaps.insert(gap),
                 None => self.mark_ended_series(&mut head, None, gap),
             }
             return;
         };
 
-        let Some(series) = self.series_of_total(key, Some(window)).or(kept) else {
+        let Some(series) = self.series_of_total(key, Some(window)).or(current_series) else {
             return self.mark_ended_series(&mut head, Some(key), gap);
         };
         let name = TotalName { series, key, window };
-        if self.open(&mut head, name, gap, now, allowance).is_none() {
+        if self.create_total(&mut head, name, gap, now, allowance).is_none() {
             return;
         }
 
@@ -157,7 +152,7 @@ impl Totals {
     /// Notes that these shareholders may answer from memory on the basis of the log entry with the
     /// time `now`, and forgets all other shareholders.
     pub(crate) fn follow_shareholders(&self, shareholders: &[Shareholder], now: Now) {
-        if self.has_old_rules() {
+        if !self.tracks_unflushed_spans() {
             return;
         }
 

@@ -13,7 +13,7 @@ impl Totals {
     /// Notes who the members are at the entry with the time `now`. They may have changed at any
     /// time since the second of the entry `before`.
     pub fn follow_members(&self, members: &[u64], before: u32, now: Now) {
-        if !self.is_in_use() || !self.has_format_7() {
+        if !self.is_in_use() || !self.tracks_standings() {
             return;
         }
         let mut head = lock(&self.head);
@@ -37,7 +37,8 @@ impl Totals {
     pub(super) fn set_standing(&self, node: u64, standing: Standing) {
         let mut head = lock(&self.head);
         let Some(known) = head.standings.get_mut(&node) else { return };
-        // The leader's request may have crossed the node's own note.
+        // The leader may ask a node to leave just after that node has said that it has left or
+        // stopped. The node's own word stands.
         if standing.duty == Duty::Leaving && known.duty != Duty::Serving {
             return;
         }
@@ -50,9 +51,9 @@ impl Totals {
 }
 
 fn note_removal(head: &mut SavedTotals, node: u64, now: u32) {
-    let open = head.standings.remove(&node).filter(|standing| !standing.duty.is_over());
+    let may_owe = head.standings.remove(&node).filter(|standing| !standing.duty.is_over());
     let away = head.away.remove(&node);
-    let Some(since) = open.map(|standing| standing.since).into_iter().chain(away).min() else {
+    let Some(since) = may_owe.map(|standing| standing.since).into_iter().chain(away).min() else {
         return;
     };
 

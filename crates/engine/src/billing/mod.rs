@@ -46,11 +46,12 @@ const NOT_KEPT: u64 = 0;
 /// The totals of all kept limits. Its atomics are relaxed: each is read by itself.
 pub struct Totals {
     /// For each limit, the number of its series, or [`NOT_KEPT`].
-    kept: Box<[AtomicU64]>,
+    series_by_limit: Box<[AtomicU64]>,
     /// For each limit, whether it is strict (`strict.rs`).
     strict: Box<[AtomicBool]>,
     /// Whether there is any series.
     is_in_use: AtomicBool,
+    /// This and `has_format_7` are the switches of [`legacy`], which alone reads them.
     has_old_rules: AtomicBool,
     has_format_7: AtomicBool,
     bytes: AtomicU64,
@@ -62,7 +63,7 @@ pub struct Totals {
 impl Totals {
     pub(crate) fn new() -> Self {
         Self {
-            kept: (0..LIMITS_MAX).map(|_| AtomicU64::new(NOT_KEPT)).collect(),
+            series_by_limit: (0..LIMITS_MAX).map(|_| AtomicU64::new(NOT_KEPT)).collect(),
             strict: (0..LIMITS_MAX).map(|_| AtomicBool::new(false)).collect(),
             is_in_use: AtomicBool::new(false),
             has_old_rules: AtomicBool::new(false),
@@ -87,7 +88,7 @@ impl Totals {
     /// The series of a limit, if the policy in force keeps it.
     #[inline]
     pub fn series_of(&self, limit: LimitId) -> Option<SeriesId> {
-        let id = self.kept.get(usize::from(limit.0))?.load(Ordering::Relaxed);
+        let id = self.series_by_limit.get(usize::from(limit.0))?.load(Ordering::Relaxed);
         (id != NOT_KEPT).then_some(SeriesId(id))
     }
 
@@ -131,12 +132,14 @@ impl Totals {
         self.lock_page(page_of(key)).as_ref()?.get(&key).map(look)
     }
 
-    /// Whether a customer has a name with these parts. One without totals may be removed at any
-    /// time, so its name does not count.
+    /// Whether a customer has a name with the parts of its key that have a bit in `shown`. One
+    /// without totals may be removed at any time, so its name does not count.
     #[inline]
     pub fn is_named(&self, key: Key, shown: u16) -> bool {
-        let name = self.with_customer(key, |customer| customer.totals.first().and(customer.shown));
-        name == Some(Some(shown))
+        self.with_customer(key, |customer| {
+            !customer.totals.is_empty() && customer.shown == Some(shown)
+        })
+        .unwrap_or(false)
     }
 
     /// Keeps these limits from `now` on, and no others. All nodes of a cluster must do that at the
@@ -144,7 +147,7 @@ impl Totals {
     pub fn keep(&self, limits: Vec<KeptLimit>, now: u32) {
         let mut head = lock(&self.head);
         head.api_sums = None;
-        let mut kept = vec![NOT_KEPT; LIMITS_MAX];
+        let mut series_by_limit = vec![NOT_KEPT; LIMITS_MAX];
         for KeptLimit { limit, id, mut series, charged_since } in limits {
             let earlier = head.series.remove(&id);
             let ended_at = earlier.as_ref().and_then(|earlier| earlier.ended_at);
@@ -153,10 +156,10 @@ impl Totals {
             if let Some(mut earlier) = earlier {
                 // Payments are totalled in any case, so their series go on without `keep`. A
                 // shorter time would remove rows that may not be billed yet.
-                if !series.is_listed() && self.has_format_7() {
+                if !series.is_listed() && self.preserves_keep_of_payments() {
                     series.keep = earlier.keep;
                 }
-                if !self.has_old_rules() {
+                if self.records_edits_and_erasures() {
                     earlier.note_edit(&series, now);
                 }
                 series.succeed(earlier, now);
@@ -164,7 +167,7 @@ impl Totals {
 
             match missed_from {
                 None => {}
-                Some(_) if self.has_old_rules() => {
+                Some(_) if self.marks_whole_limits() => {
                     series.mark(Span { from: ended_at.unwrap_or(now).min(now), to: now });
                 }
                 Some(from) => {
@@ -174,16 +177,17 @@ impl Totals {
             }
 
             head.series.insert(id, series);
-            if let Some(slot) = kept.get_mut(usize::from(limit.0)) {
+            if let Some(slot) = series_by_limit.get_mut(usize::from(limit.0)) {
                 *slot = id.0;
             }
         }
 
-        for (_, series) in head.series.iter_mut().filter(|(id, _)| !kept.contains(&id.0)) {
+        for (_, series) in head.series.iter_mut().filter(|(id, _)| !series_by_limit.contains(&id.0))
+        {
             series.ended_at.get_or_insert(now);
         }
 
-        for (slot, id) in self.kept.iter().zip(kept) {
+        for (slot, id) in self.series_by_limit.iter().zip(series_by_limit) {
             slot.store(id, Ordering::Relaxed);
         }
         self.is_in_use.store(!head.series.is_empty(), Ordering::Relaxed);
@@ -218,7 +222,7 @@ impl Totals {
         head.count_bytes(series, difference);
     }
 
-    /// Notes the time, and removes some totals that are no longer kept. `is_held` says whether a
+    /// Notes the time, and removes some totals that are older than `keep`. `is_held` says whether a
     /// key is a link of an open hold.
     #[inline(never)]
     pub(crate) fn reach(&self, now: Now, is_held: &dyn Fn(Key) -> bool) {
@@ -239,8 +243,9 @@ impl Totals {
         }
     }
 
-    /// Removes the totals that are no longer kept from the page whose turn it is, and the customers
-    /// that have none left. The settlement of a hold needs its customer's name and last two totals.
+    /// Removes the totals that are older than `keep` from the page whose turn it is, and the
+    /// customers that have none left. The settlement of a hold needs its customer's name and last
+    /// two totals.
     fn sweep(&self, head: &mut SavedTotals, is_held: &dyn Fn(Key) -> bool) {
         let is_due = |customer: &Customer| {
             let oldest = customer.totals.first();

@@ -1,8 +1,11 @@
 //! Creates totals, and remembers when there was no memory for one.
 //!
-//! A refusal cannot name its customer, because that would take memory. So the series keeps its
-//! time, and a total that is created later gets that gap if its customer may be the one who was
-//! refused.
+//! A refusal cannot name its customer, because that would take memory. So the
+//! [series](crate::totals::Series) keeps its time, and a total that is created later gets that gap
+//! if its customer may be the one who was refused.
+//!
+//! For example, the memory is full at 10:00, and a stranger (`totals/headroom.rs`) gets no total.
+//! Each stranger who gets a total later in that window has a [`Gap`] for 10:00.
 
 use alloc::vec::Vec;
 
@@ -28,7 +31,7 @@ pub(super) struct TotalName {
 impl Totals {
     /// Creates a total, unless it exists. Without memory for it, this records the gap `missed` and
     /// returns `None`.
-    pub(super) fn open(
+    pub(super) fn create_total(
         &self,
         head: &mut SavedTotals,
         name: TotalName,
@@ -54,7 +57,8 @@ impl Totals {
             } else {
                 &mut record.refused
             };
-            let cause = if self.has_format_7() { missed.cause } else { Cause::OldNoCapacity };
+            let cause =
+                if self.records_causes_of_refusals() { missed.cause } else { Cause::OldNoCapacity };
             refused.insert(Gap { cause, span: missed.span.moved_into(window) });
             return None;
         }
@@ -62,7 +66,7 @@ impl Totals {
         // Late charges open totals out of order. Then a customer with totals may have had none when
         // strangers were refused.
         let mut was_stranger = is_stranger;
-        if self.has_format_7() {
+        if self.tracks_late_strangers() {
             was_stranger |= last.is_some_and(|last| window < last.window);
             if is_stranger && window.ends_at <= seconds_of(now.calendar()) {
                 extend_refusals_to_all(record, window.ends_at);
@@ -119,7 +123,7 @@ impl Totals {
         series: SeriesId,
         allowance: &Allowance,
     ) -> TotalsHeadroom {
-        let is_far_from_full = allowance.max == 0;
+        let is_far_from_full = allowance.max == Allowance::NO_MAX;
         if is_far_from_full || has_capacity_everywhere(self.bytes(), allowance) {
             return allowance.totals;
         }

@@ -2,7 +2,12 @@
 //! and meanwhile another node may refund such a call.
 //!
 //! The sum of a chain's totals is right in either order, but who pays is not. So in a cluster, the
-//! total of a link remembers what was refunded, and a late charge looks at that.
+//! total of a link remembers what was refunded, and a [late charge](crate::charge::Amend::Late)
+//! looks at that.
+//!
+//! For example, a plan is used up, so a node that is cut off bills a call to the overage. Another
+//! node refunds the call first, and takes it off the plan, because the overage has paid nothing
+//! yet. When the late charge arrives, both totals get a [`Gap`].
 
 use crate::allowance::Allowance;
 use crate::chain::are_linked;
@@ -18,8 +23,8 @@ impl Totals {
         self.remember(link, booking, |origins| &mut origins.refunded);
     }
 
-    /// The same for a middle link. A late charge on the last link names only the first beside it,
-    /// so the first remembers this too.
+    /// Remembers a refund of a middle link in the total of the `first` link. A late charge on the
+    /// last link brings only the first link with it, so it could not look at the middle one.
     pub(crate) fn note_refund_after(&self, first: &Charge, booking: Option<Booking>) {
         self.remember(first, booking, |origins| &mut origins.refunded_next);
     }

@@ -35,8 +35,8 @@ impl Totals {
         has_capacity
     }
 
-    /// Creates a total in a series that no limit of the policy leads to.
-    pub(crate) fn open_in(
+    /// Creates a total in a [series](crate::totals::Series) that has [ended](super::ended).
+    pub(crate) fn create_total_in(
         &self,
         series: SeriesId,
         key: Key,
@@ -46,7 +46,7 @@ impl Totals {
     ) {
         let name = TotalName { series, key, window };
         let missed = Gap { cause: Cause::NoCapacity, span: Span::at(seconds_of(now.calendar())) };
-        self.open(&mut lock(&self.head), name, missed, now, allowance);
+        self.create_total(&mut lock(&self.head), name, missed, now, allowance);
     }
 
     /// Notes that the cost of a reservation's charge, which its total has, was never settled.

@@ -46,7 +46,7 @@ pub struct Balance {
     /// The grants that are remembered, in the order of their numbers.
     pub(super) grants: Vec<Grant>,
     pub(super) next_number: u32,
-    /// What overruns have used beyond all grants.
+    /// What [overruns](crate::kinds#debt) have used beyond all grants.
     pub(super) debt: u64,
     /// What the grants have paid, the latest last. The draws of a grant add up to its `used`.
     pub(super) draws: Vec<Draw>,

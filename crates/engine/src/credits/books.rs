@@ -29,7 +29,8 @@ pub(crate) struct Transfer<'d> {
     pub(crate) units: u64,
     pub(crate) window: Option<Window>,
     pub(crate) now: u32,
-    /// The grants that have paid the estimate of a [`legacy`] reservation, if it is for one.
+    /// The [grants](crate::credits::Grant) that have paid the estimate of a [`legacy`] reservation,
+    /// if it is for one.
     pub(crate) draws: Option<&'d mut Vec<Draw>>,
 }
 
@@ -54,7 +55,7 @@ impl Books {
         let Transfer { key, units, window, now, mut draws } = transfer;
         self.change(key, |balance| {
             balance.spend(units, asked_at, |grant, draw| {
-                if grant.unused() == 0 && self.holds.have_begun() {
+                if grant.unused() == 0 && self.retires_used_up_grants() {
                     grant.used_up_at = Some(now);
                 }
                 if let Some(draws) = &mut draws {

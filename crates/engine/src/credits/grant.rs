@@ -45,7 +45,7 @@ pub struct Breakdown {
     pub expired: u64,
     /// What was taken back.
     pub revoked: u64,
-    /// What can be used. It is negative after an overrun.
+    /// What can be used. It is negative after an [overrun](crate::kinds#debt).
     pub balance: i64,
 }
 

@@ -10,7 +10,7 @@ use super::order::{GRANTS_MAX, OrderError};
 /// The most balances that are tidied at one entry of the log.
 pub(super) const TIDIED_MAX: usize = 1024;
 
-/// Checks the maxima that count used-up grants too.
+/// Checks the maxima that count used-up [grants](crate::credits::Grant) too.
 pub(super) fn check_capacity(balance: &Balance, amount: u64, now: u32) -> Result<(), OrderError> {
     if balance.grants.len() >= GRANTS_MAX {
         Err(OrderError::TooManyRemembered)

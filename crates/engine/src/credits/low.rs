@@ -1,4 +1,5 @@
-//! Notices when balances become low.
+//! Notices when a [`Balance`] becomes low, and queues a [`Fall`] for it. A balance falls only once,
+//! until a grant lifts it above its level again.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -10,7 +11,7 @@ use crate::totals::SeriesId;
 
 use super::balance::Balance;
 
-/// So many falls can wait to be taken, and one more for each grant.
+/// So many falls can wait to be taken, and one more for each [grant](crate::credits::Grant).
 pub(super) const SPARE_FALLS: usize = 16_384;
 
 /// A balance that has fallen to the level at which its limit counts it as low.

@@ -59,7 +59,7 @@ const TIDIED_MAX: usize = 64;
 
 /// The balances of an instance, with the indexes for orders. Times are seconds of the calendar.
 pub struct Credits {
-    /// Payments use them without the indexes.
+    /// The balances themselves. Payments share them, and need none of the indexes below.
     books: Arc<Books>,
     ids: KeySpace,
     /// For the hash of each id, the key of its balance.
@@ -103,7 +103,7 @@ impl Credits {
         if self.bytes == 0 { SavedCredits::default() } else { self.books.saved() }
     }
 
-    /// The balance of a key. Drop it soon: while it is held, a charge has to copy it.
+    /// The balance of a key. Drop it soon: while it lives, a charge has to copy it.
     pub fn balance(&self, key: Key) -> Option<Arc<Balance>> {
         self.books.with_balance(key, Arc::clone)
     }
@@ -198,7 +198,7 @@ impl Credits {
 
         if is_open && open_grants >= OPEN_GRANTS_MAX {
             Err(OrderError::TooManyOpen)
-        } else if !self.books.holds.have_begun() {
+        } else if !self.books.retires_used_up_grants() {
             legacy::check_capacity(&balance, new.amount, now)
         } else if balance.running(now).balance > (UNITS_MAX - new.amount).cast_signed() {
             Err(OrderError::TooManyUnits)
@@ -258,7 +258,7 @@ impl Credits {
         self.change(empty.series, key, now, |credits, known| {
             let mut balance = match known {
                 // A customer who was erased has come back.
-                Some(known) if known.name.is_empty() && credits.books.holds.have_begun() => {
+                Some(known) if known.name.is_empty() && credits.books.erases_names() => {
                     Balance { name: empty.name, ..known }
                 }
                 Some(known) => known,
@@ -322,7 +322,7 @@ impl Credits {
     /// some for the next call.
     pub(crate) fn tidy(&mut self, now: u32) -> bool {
         let tidied_max =
-            if self.books.holds.have_begun() { TIDIED_MAX } else { legacy::TIDIED_MAX };
+            if self.books.tidies_in_small_steps() { TIDIED_MAX } else { legacy::TIDIED_MAX };
         for _ in 0..tidied_max {
             let Some(&(_, key)) = self.by_time.first().filter(|(due_at, _)| *due_at <= now) else {
                 return false;
@@ -331,8 +331,9 @@ impl Credits {
             let series = self.series_of(key).expect("only a balance that exists is due");
             self.change(series, key, now, |credits, balance| {
                 let mut balance = balance?;
-                // Only a customer who has had a grant can have debt, so that is never forgotten.
-                let stays = !balance.is_tombstone() && credits.books.holds.have_begun();
+                // Only a customer who has had a grant can run into debt. An empty balance stays as
+                // the proof of that grant.
+                let stays = !balance.is_tombstone() && credits.books.keeps_empty_balances();
                 credits.forget_ids(series, &balance.tidy(now));
                 (stays || !balance.grants.is_empty() || balance.debt > 0).then_some(balance)
             });
@@ -377,7 +378,7 @@ impl Credits {
             }
 
             let mut new = change(self, old)?;
-            if books.holds.have_begun() {
+            if books.retires_used_up_grants() {
                 new.review(now);
             }
             books.watch.look_at(key, &mut new, now);

@@ -28,7 +28,7 @@ impl SavedCredits {
         self.pages.is_empty()
     }
 
-    /// The balance of a key, if that has had a grant.
+    /// The balance of a key, if that has had a [grant](crate::credits::Grant).
     pub fn get(&self, key: Key) -> Option<&Balance> {
         self.pages.get(&page_of(key))?.get(&key).map(Arc::as_ref)
     }

@@ -1,5 +1,6 @@
 //! Holds. A *hold* is the estimate of one reservation on one split chain or balance. It keeps other
-//! requests from counting on those units, but changes no counter, grant or total.
+//! requests from counting on those units, but changes no counter, [grant](crate::credits::Grant) or
+//! total.
 //!
 //! This module stores holds by customer, and [`payment`](crate::payment) says what they mean.
 //! Whoever reads or changes a customer's links first locks that customer here.
@@ -27,8 +28,8 @@ const PAGES: usize = 1024;
 /// `None` is an empty page.
 type Page = Option<crate::page::Page<BTreeMap<CustomerId, CustomerHolds>>>;
 
-/// The hash of a customer's attributes. The links of a split chain have the same `per`, so it is
-/// the same at all of them, and at all chains that share a link.
+/// The hash of a customer's attributes. The links of a [split chain](crate::payment) have the same
+/// `per`, so it is the same at all of them, and at all chains that share a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CustomerId(pub(crate) u64);
 
@@ -65,7 +66,7 @@ impl CustomerId {
         Self(series.subject_hash(key))
     }
 
-    /// The series of one of its keys.
+    /// The [series](crate::totals::Series) of one of its keys.
     pub(crate) fn series_of(self, key: Key) -> SeriesId {
         SeriesId(key.short() ^ self.0)
     }

@@ -1,4 +1,7 @@
 //! The holds of one customer. Holds with equal terms are one *sum*, and a check reads only sums.
+//!
+//! For example, 500 open reservations of 10 units, on the same plan and in the same window, are one
+//! sum of 5,000. One that is made in the next window begins a second sum.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -28,7 +31,8 @@ pub(crate) struct HoldTerms {
     pub(crate) links: Links,
     /// The second of the reservation. A sum has the latest that has joined it.
     pub(crate) reserved_at: u32,
-    /// The last expiry of a grant up to then. Holds that agree in it are paid by the same grants.
+    /// The last expiry of a grant up to then. Holds that agree in it are paid by the same
+    /// [grants](crate::credits::Grant).
     pub(crate) lapsed_until: u32,
 }
 
@@ -131,7 +135,7 @@ impl CustomerHolds {
         number
     }
 
-    /// Changes the units of a hold. With none, it still takes larger quotas.
+    /// Changes the units of a hold. A hold of 0 units stays, and still gets each [`LargerQuota`].
     pub(crate) fn resize(&mut self, number: u64, units: u64) {
         for sum in &mut self.sums {
             if let Some(held) = sum.holds.get_mut(&number) {

@@ -276,7 +276,7 @@ impl Bucket {
         backlog.max(u128::from(delay.get()) * u128::from(self.ticks_per_ns)) + self.ticks(cost)
     }
 
-    /// The backlog after an overrun.
+    /// The backlog after an [overrun](crate::kinds#debt).
     pub(super) fn overrun(&self, backlog: u128, units: u64) -> u128 {
         backlog.max(backlog.saturating_add(self.ticks(units)).min(BACKLOG_MAX))
     }

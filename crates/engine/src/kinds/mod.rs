@@ -21,6 +21,7 @@
 //! *Debt* is the units that were used beyond a quota or a balance. It comes from an *overrun*: a
 //! cost that was used already, and so cannot be denied.
 
+mod amendments;
 mod bucket;
 mod calendar;
 mod cap;
@@ -29,6 +30,7 @@ mod fixed;
 mod generation;
 mod level;
 pub mod quota;
+mod remaining;
 mod sliding;
 
 pub(crate) use bucket::NARROW_PAST;
@@ -39,13 +41,13 @@ pub use concurrent::Concurrent;
 pub use fixed::Fixed;
 pub(crate) use generation::Generation;
 pub use level::Level;
-pub use sliding::Sliding;
-pub use sliding::{Packed, Ring, SUB_WINDOWS};
+pub(crate) use remaining::FractionLeft;
+pub use remaining::NextUnit;
+pub use sliding::{Packed, Ring, SUB_WINDOWS, Sliding};
 
-use quota::{Align, Quota};
+use quota::Quota;
 
-use super::amend::{Amend, PastCharge};
-use super::time::{Nanos, Now, SECOND, Timestamp, UtcTime, WindowTime};
+use super::time::{Nanos, Now};
 
 /// Bits of a narrow value. The other three bits of the 64-bit word are the table's flags.
 pub const VALUE_BITS: u32 = 61;
@@ -60,7 +62,8 @@ pub const UNLIMITED: u64 = u64::MAX;
 pub(crate) const USED_MAX: u64 = 1 << 60;
 
 /// An amendment takes a counter to at most this many times its quota: the quota itself, and as much
-/// again in debt. Only an overrun, a late charge, or setting a level goes further.
+/// again in debt. Only an overrun, a [late charge](crate::charge::Amend::Late), or setting a level
+/// goes further.
 pub(crate) const DEBT_FACTOR: u64 = 2;
 
 /// A number of units as people and JSON read it: `None` if there is no limit.
@@ -128,17 +131,6 @@ pub enum CounterStorage {
     Permits,
     /// Nothing: there is no counter.
     None,
-}
-
-/// When one more unit fits than now.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NextUnit {
-    /// All units fit already.
-    All,
-    /// After this time, if nobody charges meanwhile.
-    After(Nanos),
-    /// Time alone makes none available.
-    Unknown,
 }
 
 /// A decided charge on a narrow counter.
@@ -385,85 +377,6 @@ impl Quota {
         }
     }
 
-    /// The fill after an amendment, which is never refused. Debt grows to at most one further
-    /// quota, and giving back stops when the counter is fresh. `cost` is that of the charge.
-    /// `skipped` is as in [`Quota::refunded`].
-    pub(crate) fn amended(
-        &self,
-        fill: Fill,
-        amend: Amend,
-        cost: u64,
-        skipped: Nanos,
-        now: Now,
-    ) -> Fill {
-        let limit = self.limit();
-        let deepest = limit.saturating_mul(DEBT_FACTOR);
-        match (self, fill, amend) {
-            (_, _, Amend::AddCost) => self.amended(fill, Amend::Add(cost), cost, skipped, now),
-            (_, _, Amend::Late(at)) => {
-                let window = self.window_at(at);
-                let is_current = window.is_some() && window == self.window_at(now.into());
-                if is_current { self.overrun(fill, cost) } else { fill }
-            }
-            (
-                Self::Calendar(_),
-                Fill::Window { opened, .. },
-                Amend::Refund { units, charged_on: Some(second), .. },
-            ) => {
-                let counted = if opened <= second.get().into() { units } else { 0 };
-                self.map_used(fill, |used| used.saturating_sub(counted))
-            }
-            (_, _, Amend::Refund { units, charged_at: at, .. }) => {
-                self.refunded(fill, units, PastCharge { units, at, window: None }, skipped, now)
-            }
-            (Self::Bucket(bucket), Fill::Bucket { backlog }, Amend::Add(units)) => {
-                Fill::Bucket { backlog: bucket.with_debt(backlog, units) }
-            }
-            (Self::Bucket(bucket), Fill::Bucket { backlog }, Amend::GiveBack(units)) => {
-                Fill::Bucket { backlog: backlog.saturating_sub(bucket.ticks(units)) }
-            }
-            (Self::Bucket(bucket), Fill::Bucket { .. }, Amend::Set(units)) => {
-                Fill::Bucket { backlog: bucket.ticks(units.min(limit)) }
-            }
-            (_, _, Amend::Add(units)) => {
-                self.map_used(fill, |used| used.max(used.saturating_add(units).min(deepest)))
-            }
-            (_, _, Amend::GiveBack(units)) => {
-                self.map_used(fill, |used| used.saturating_sub(units))
-            }
-            // A level is set to what is really used, even if that is too much.
-            (Self::Level(_), Fill::Level { .. }, Amend::Set(units)) => Fill::Level { used: units },
-            (_, _, Amend::Set(units)) => self.map_used(fill, |_| units.min(limit)),
-        }
-    }
-
-    /// When the window that contains `at` opens. `None`: the windows follow neither the calendar
-    /// nor the clock.
-    pub(crate) fn window_at(&self, at: WindowTime) -> Option<UtcTime> {
-        match self {
-            Self::Fixed(fixed) if fixed.align() == Align::Clock => {
-                let nanos = at.aligned.as_nanos();
-                Some(UtcTime::from_nanos(nanos - nanos % fixed.window().get()))
-            }
-            Self::Calendar(calendar) => {
-                let now = Now::new(Timestamp::default(), at.calendar);
-                // A charge knows two windows. What lies beyond them is in neither.
-                Some(if calendar.is_stale(now) { at.calendar } else { calendar.opening(now) })
-            }
-            _ => None,
-        }
-    }
-
-    /// The fill after units were used that nobody had reserved. All of them are charged.
-    pub(crate) fn overrun(&self, fill: Fill, units: u64) -> Fill {
-        match (self, fill) {
-            (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
-                Fill::Bucket { backlog: bucket.overrun(backlog, units) }
-            }
-            _ => self.map_used(fill, |used| used.max(used.saturating_add(units).min(USED_MAX))),
-        }
-    }
-
     /// The fill after `units` more, whether they fit or not. A sliding window counts them from
     /// `now` on.
     #[inline]
@@ -508,42 +421,6 @@ impl Quota {
         }
     }
 
-    /// The fill after a refund of up to `units` of an earlier charge. Only units that still count
-    /// come back. Other requests may have taken the units that no longer count.
-    ///
-    /// If the charge does not know its window, `skipped` is how far wall time has skipped since.
-    pub(crate) fn refunded(
-        &self,
-        fill: Fill,
-        units: u64,
-        past: PastCharge,
-        skipped: Nanos,
-        now: Now,
-    ) -> Fill {
-        let age = now.time.since(past.at);
-        // The earliest wall time at which the charge can have been made.
-        let earliest =
-            |now: u64| now.saturating_sub(age.on_wall_max().get()).saturating_sub(skipped.get());
-
-        let still_counts = match (self, fill, past.window) {
-            (Self::Bucket(bucket), Fill::Bucket { backlog }, _) => {
-                let refund = bucket.ticks(units).min(bucket.not_refilled(past.units, age));
-                return Fill::Bucket { backlog: backlog.saturating_sub(refund) };
-            }
-            (_, Fill::Window { opened, .. }, Some(window)) => opened == window,
-            (Self::Fixed(fixed), Fill::Window { opened, .. }, None) => match fixed.align() {
-                Align::First => opened <= past.at.as_nanos(),
-                Align::Clock => opened <= earliest(now.aligned().as_nanos()) / fixed.window().get(),
-            },
-            (_, Fill::Window { opened, .. }, None) => {
-                opened <= earliest(now.calendar().as_nanos()) / SECOND
-            }
-            _ => true,
-        };
-
-        if still_counts { self.map_used(fill, |used| used.saturating_sub(units)) } else { fill }
-    }
-
     /// The fill of a window or level with another number of units used. A window without charges
     /// opens with the first unit.
     fn map_used(&self, fill: Fill, change: impl FnOnce(u64) -> u64) -> Fill {
@@ -557,84 +434,6 @@ impl Quota {
             }
             Fill::Level { used } => Fill::Level { used: change(used) },
             _ => unreachable!("{MISMATCH}"),
-        }
-    }
-
-    /// Units that can still be charged now. [`UNLIMITED`] if any number can.
-    pub fn remaining(&self, fill: Fill) -> u64 {
-        let (remaining, _) = self.fraction_left(&fill);
-        remaining
-    }
-
-    /// Units that can still be charged now, and of how many: [`Quota::remaining`] and
-    /// [`Quota::limit`].
-    #[inline]
-    pub(crate) fn fraction_left(&self, fill: &Fill) -> (u64, u64) {
-        let (units, used) = match (self, fill) {
-            (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
-                return (bucket.remaining(*backlog), bucket.burst());
-            }
-            (Self::Fixed(fixed), Fill::Window { used, .. }) => (fixed.units(), *used),
-            (_, Fill::Stateless) => (self.limit(), 0),
-            (
-                _,
-                Fill::Window { used, .. }
-                | Fill::Sliding { used, .. }
-                | Fill::Level { used }
-                | Fill::Permits { used, .. },
-            ) => (self.limit(), *used),
-            _ => unreachable!("{MISMATCH}"),
-        };
-        let remaining = if units == UNLIMITED { UNLIMITED } else { units.saturating_sub(used) };
-        (remaining, units)
-    }
-
-    /// How long until `cost` fits if nobody else charges, exact to the nanosecond. For a sliding
-    /// window, `cost` must be the one for which the fill was read. `None`: time alone does not make
-    /// it fit. The cost must not exceed [`Quota::limit`].
-    pub fn fits_after(&self, fill: Fill, cost: u64) -> Option<Nanos> {
-        if self.fits(fill, cost) {
-            return Some(Nanos::ZERO);
-        }
-        match (self, fill) {
-            (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
-                Some(bucket.fits_after(backlog, cost))
-            }
-            (_, Fill::Window { ends_after, .. }) => Some(ends_after),
-            (_, Fill::Sliding { fits_after, .. }) => Some(fits_after),
-            _ => None,
-        }
-    }
-
-    /// When one more unit fits than now.
-    pub fn next_unit(&self, fill: Fill) -> NextUnit {
-        match (self, fill) {
-            (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
-                bucket.next_after(backlog).map_or(NextUnit::All, NextUnit::After)
-            }
-            _ if self.limit() == UNLIMITED => NextUnit::All,
-            (_, Fill::Window { used: 0, .. } | Fill::Sliding { used: 0, .. }) => NextUnit::All,
-            (_, Fill::Window { ends_after, .. }) => NextUnit::After(ends_after),
-            (_, Fill::Sliding { next_after, .. }) => NextUnit::After(next_after),
-            (_, Fill::Permits { used: 0, .. }) => NextUnit::All,
-            (_, Fill::Permits { expires_after, .. }) => {
-                expires_after.map_or(NextUnit::Unknown, NextUnit::After)
-            }
-            _ => NextUnit::Unknown,
-        }
-    }
-
-    /// How long until the whole quota is available again: the bucket is refilled, the window has
-    /// ended, or nothing of a sliding window counts any more. `None`: time alone does not bring it
-    /// back.
-    pub fn refilled_after(&self, fill: Fill) -> Option<Nanos> {
-        match (self, fill) {
-            (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
-                Some(bucket.refilled_after(backlog))
-            }
-            (_, Fill::Window { ends_after, .. }) => Some(ends_after),
-            (_, Fill::Sliding { refilled_after, .. }) => Some(refilled_after),
-            _ => None,
         }
     }
 }

@@ -99,7 +99,8 @@ pub enum Quota {
     Cap(Cap),
     /// A balance of [credits](crate::credits), with the windows of its totals. The table has no
     /// counter for it. In a charge this quota has no units, so only the state can let it pay. In a
-    /// reading it has the units of the grants that have not ended, and the fill of a level.
+    /// reading it has the units of the [grants](crate::credits::Grant) that have not ended, and the
+    /// fill of a level.
     Prepaid(Calendar),
     /// A limit of this kind that allows everything and keeps no counter. Windows and levels can
     /// also count without a limit: then their units are [`UNLIMITED`].

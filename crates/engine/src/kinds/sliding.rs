@@ -93,10 +93,16 @@ pub struct Ring {
     pub total: u64,
 }
 
+/// Two sums of the units that still count in a [`Ring`].
+pub(crate) struct LiveUnits {
+    pub(crate) total: u64,
+    /// Each unit is weighted by its sub-window, so that a hash also shows when it was charged.
+    pub(crate) weighted: u64,
+}
+
 impl Ring {
-    /// Sums up the units that still count at `now`. Returns a sum that weights them by their
-    /// sub-window, for hashes, and their plain sum.
-    pub(crate) fn live(&self, now: Now) -> (u64, u64) {
+    /// Sums up the units that still count at `now`.
+    pub(crate) fn live(&self, now: Now) -> LiveUnits {
         let current = now.time.as_nanos() / self.sub_ns.max(1);
         let oldest = self.newest.max(current).saturating_sub(SUB_WINDOWS as u64 - 1);
 
@@ -107,7 +113,7 @@ impl Ring {
             weighted = weighted.wrapping_add(units.wrapping_mul(ordinal + 1));
             total += units;
         }
-        (weighted, total)
+        LiveUnits { total, weighted }
     }
 }
 
@@ -524,7 +530,7 @@ mod tests {
             for (cost, gap_bits, gap) in charges {
                 nanos += gap % (2 << gap_bits);
                 let now = at(nanos);
-                let (_, used) = steps.read().live(now);
+                let used = steps.read().live(now).total;
                 prop_assert_eq!(steps.used(now), used);
                 prop_assert_eq!(fast.fits(&sliding, cost, now), Some(used + cost <= units));
                 if used + cost <= units {

@@ -60,8 +60,8 @@ impl Admission {
         Self { charges: paid, first_links, at, since: seconds_of(at.calendar()), serial }
     }
 
-    /// An admission that no private counter has: the repeat of a request, or the past use of an
-    /// earlier run.
+    /// An admission that no private counter has: the repeat of a request, or
+    /// [arrears](crate::local) from before the node has restarted.
     pub fn uncounted(paid: Vec<Charge>, asked: &[Charge], at: Now) -> Self {
         Self::new(paid, asked.iter().copied(), at, UNCOUNTED)
     }

@@ -65,11 +65,11 @@ impl Local {
         window_of: impl Fn(LimitId) -> Option<Boundaries>,
     ) -> Instalment {
         let mut instalment = Instalment { edition: self.edition, ..Instalment::default() };
-        let window_of = |limit| window_of(limit).filter(|_| !totals.has_old_rules());
+        let window_of = |limit| window_of(limit).filter(|_| totals.dates_corrections());
         let current_quota = |charge: &Charge| quota_at(charge, now, window_of);
 
         let second = seconds_of(now.calendar());
-        self.unreported.check_machine(second);
+        self.unreported.check_machine_clock(second);
         for mut correction in self.corrections.take(GROUP_PARTS_MAX, may_charge) {
             // Only a wrong clock dates an answer so far ahead. Its window may not have opened yet.
             if let Correction::Charge(admission, _) = &mut correction
@@ -199,7 +199,7 @@ impl Local {
     /// Takes all arrears, for [`Local::resume`] in the next run. Nothing may be awaited or being
     /// paid.
     pub fn take_arrears(&mut self, totals: &Totals) -> Vec<Group> {
-        self.unreported.doubt_machine();
+        self.unreported.doubt_machine_clock();
         let may_charge = true;
         let mut groups = Vec::new();
         loop {

@@ -30,7 +30,7 @@ pub enum Correction {
     Charge(Admission, Option<RequestId>),
     /// Refunds what the log charged for a request that the node has denied.
     Refund {
-        /// One charge, or the links of a split chain.
+        /// One charge, or the links of a [split chain](crate::payment).
         charges: Vec<Charge>,
         /// When the log charged it.
         charged_at: Timestamp,
@@ -77,9 +77,8 @@ impl Correction {
 
     /// Adds its command to a group, in a form that the rules of these totals know.
     pub fn push_to(&self, group: &mut Group, totals: &Totals) {
-        let has_old_rules = totals.has_old_rules();
         let charges: Vec<Charge> = match self {
-            Self::Charge(admission, _) if has_old_rules => {
+            Self::Charge(admission, _) if !totals.follows_chains_in_late_charges() => {
                 admission.charges.iter().map(|charge| charge.without_chain()).collect()
             }
             Self::Cancel { .. } => Vec::new(),
@@ -92,10 +91,10 @@ impl Correction {
                 (Command::Amend { charges: count, amend: Amend::Late(at.into()), id }, None)
             }
             Self::Refund { charged_at, span, .. } => {
-                let window = if has_old_rules {
-                    None
-                } else {
+                let window = if totals.dates_corrections() {
                     charges.iter().find_map(|charge| Window::at(charge, span.to))
+                } else {
+                    None
                 };
                 let units = charges.first().map_or(0, |charge| charge.cost);
                 let charged_on =

@@ -64,9 +64,13 @@ impl Counters {
         Self { by_id: BTreeMap::new(), bytes: 0, bytes_max, cursor: CounterId::FIRST, dropped: 0 }
     }
 
-    /// How many counters there are, and how many were dropped for lack of memory.
-    pub(super) fn size(&self) -> (u64, u64) {
-        (self.by_id.len() as u64, self.dropped)
+    pub(super) fn count(&self) -> u64 {
+        self.by_id.len() as u64
+    }
+
+    /// How many counters were dropped for lack of memory.
+    pub(super) fn dropped(&self) -> u64 {
+        self.dropped
     }
 
     /// The fill of the table's counter and the private one together.

@@ -1,5 +1,8 @@
-//! Keeps a node's arrears away from the limits that have since got their numbers (`numbering.rs`).
-//! A node that was cut off or stopped may have missed any number of policies.
+//! Renumbers a node's [arrears](super::arrears) when a new [edition](crate::numbering) begins. A
+//! node that was cut off or stopped may have missed any number of policies.
+//!
+//! For example, a node owes 5 units on limit number 7. Meanwhile that limit is removed, and a new
+//! one gets its number. The 5 units must not be billed to the new limit.
 
 use crate::charge::LimitId;
 use crate::command::Command;

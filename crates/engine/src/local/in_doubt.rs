@@ -40,8 +40,8 @@ pub struct InDoubtRequest {
     pub id: RequestId,
     /// What it would have been charged.
     pub charges: Vec<Charge>,
-    /// With an id of a session: a charge is no older than this cluster time. With a text: a later
-    /// charge is that of a later try.
+    /// A cluster time. If the id belongs to a session, no try was charged before this time. If the
+    /// id is a text, a charge after this time belongs to a later try.
     pub at: Timestamp,
     /// The second of the denial.
     pub second: u32,

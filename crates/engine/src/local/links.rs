@@ -1,8 +1,9 @@
-//! Which links of a chain pay in a local answer (`local/mod.rs`).
+//! Which links of a chain pay in a [local answer](crate::local).
 //!
-//! A level cannot be counted alone, and bought units must not be spent twice. So a level or a
-//! balance that would pay denies the request. Otherwise the rules are those of the log: a split
-//! chain divides the cost, and [holds](crate::holds) decide who passes, but never who pays.
+//! A node that is cut off cannot know how much of a level the others use, and bought units must not
+//! be spent twice. So a level or a balance that would pay denies the request. Otherwise the rules
+//! are those of the log: a split chain divides the cost, and [holds](crate::holds) decide who
+//! passes, but never who pays.
 
 use alloc::vec::Vec;
 
@@ -12,6 +13,12 @@ use crate::decision::{self, Reading, Verdict};
 use crate::payment::{Positions, split_chains};
 
 use super::Part;
+
+/// A link that is asked for some units, by its position among the charges.
+struct Payer {
+    position: usize,
+    units: u64,
+}
 
 /// Puts the links that neither pay nor deny on standby. A link that pays a part of the cost gets
 /// that as the cost of its charge. The fills of `readings` have no held units.
@@ -34,25 +41,25 @@ pub(super) fn choose(parts: &mut [Part], readings: &mut [Reading]) {
     }
 
     for links in split_chains(&charges) {
-        let head = parts[links.first()];
-        if head.held.is_some() && !head.is_waived {
+        let first_link = parts[links.first()];
+        if first_link.held.is_some() && !first_link.is_waived {
             divide(links, parts, readings);
         }
         for position in links {
             if readings[position].pays() {
-                let paid = if head.is_waived { 0 } else { parts[position].charge.cost };
+                let paid = if first_link.is_waived { 0 } else { parts[position].charge.cost };
                 readings[position].cost = paid;
             }
         }
     }
 }
 
-/// Divides the cost of a split chain, for which one link was chosen. That choice stands if nothing
-/// is to be divided.
+/// Divides the cost of a [split chain](crate::payment), for which one link was chosen. That choice
+/// stands if nothing is to be divided.
 fn divide(links: Positions, parts: &mut [Part], readings: &mut [Reading]) {
-    let head = parts[links.first()].charge;
-    let mut rest = head.cost;
-    let mut payers: Vec<(usize, u64)> = Vec::new();
+    let first_link = parts[links.first()].charge;
+    let mut rest = first_link.cost;
+    let mut payers: Vec<Payer> = Vec::new();
     let mut needed_balance = None;
     for position in links {
         let units = rest.min(left_on(position, parts, readings));
@@ -60,7 +67,9 @@ fn divide(links: Positions, parts: &mut [Part], readings: &mut [Reading]) {
             needed_balance = Some(position);
             break;
         }
-        payers.extend((units > 0).then_some((position, units)));
+        if units > 0 {
+            payers.push(Payer { position, units });
+        }
         rest -= units;
     }
 
@@ -70,26 +79,28 @@ fn divide(links: Positions, parts: &mut [Part], readings: &mut [Reading]) {
     let free = links.filter_map(|position| parts[position].held).fold(left, u64::saturating_sub);
     let is_shadowed = links.last().is_some_and(|last| parts[last].charge.effect == Effect::Shadow);
     let is_denied = links.into_iter().any(|position| !readings[position].passes());
-    let passes = if let Some((_, last)) = payers.last_mut().filter(|_| head.on.is_past_use()) {
+    let passes = if let Some(last) = payers.last_mut().filter(|_| first_link.on.is_past_use()) {
         // Past use is booked whatever the verdict.
-        *last += rest;
+        last.units += rest;
         is_shadowed || free > 0
     } else if let Some(balance) = needed_balance {
-        payers = vec![(balance, head.cost)];
+        // Only the log may spend credits, so the balance denies.
+        payers = vec![Payer { position: balance, units: first_link.cost }];
         false
-    } else if head.cost > 0 && rest == 0 && (is_shadowed || free >= head.cost) {
+    } else if first_link.cost > 0 && rest == 0 && (is_shadowed || free >= first_link.cost) {
         true
-    } else if head.cost == 0 || head.on.is_past_use() || is_shadowed || is_denied {
+    } else if first_link.cost == 0 || first_link.on.is_past_use() || is_shadowed || is_denied {
         return;
     } else {
-        payers = vec![(links.first(), head.cost)];
+        // Too few units are free, and no link denies yet. So the first one does.
+        payers = vec![Payer { position: links.first(), units: first_link.cost }];
         false
     };
 
     for position in links {
         readings[position].effect = Effect::Standby;
     }
-    for &(position, units) in &payers {
+    for &Payer { position, units } in &payers {
         if payers.len() > 1 {
             readings[position].cost = units;
         }

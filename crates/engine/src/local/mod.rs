@@ -82,7 +82,8 @@ pub struct Local {
     is_paying: bool,
     /// That of the policy in force.
     numbering: Numbering,
-    /// The edition of all arrears. After a start, it may be ahead of the policy in force.
+    /// The [edition](crate::numbering) of all arrears. After a start, it
+    /// may be ahead of the policy in force.
     edition: Edition,
 }
 
@@ -95,8 +96,8 @@ pub struct Part {
     pub known: Reading,
     /// Whether the limit allows every request that gets no exact decision.
     pub is_waived: bool,
-    /// For a link of a split chain, the units that are [held](crate::holds) besides `known`. It is
-    /// `None` until holds have begun, and then one link pays the whole cost.
+    /// For a link of a [split chain](crate::payment), the units that are [held](crate::holds)
+    /// besides `known`. It is `None` until holds have begun, and then one link pays the whole cost.
     pub held: Option<u64>,
 }
 
@@ -412,7 +413,8 @@ impl Local {
 
     /// The stats of all local answers since the node started.
     pub fn stats(&self) -> LocalStats {
-        let (counters, dropped) = self.counters.size();
+        let counters = self.counters.count();
+        let dropped = self.counters.dropped();
         let open = u64::try_from(self.corrections.units() + self.units_sent).unwrap_or(u64::MAX);
         LocalStats { open, counters, dropped, ..self.unreported.stats }
     }

@@ -36,7 +36,7 @@ impl Uncharged {
         Self::Reset,
     ];
 
-    /// The reason why the log has refused a late charge.
+    /// The reason why the log has refused a [late charge](crate::charge::Amend::Late).
     pub(super) const fn of_refusal(refusal: Refusal) -> Self {
         if matches!(refusal, Refusal::TableFull { .. }) {
             Self::NoCapacity

@@ -38,8 +38,14 @@ pub(super) struct Unreported {
     /// The totals that are right only if the machine's clock is. Each span leads from the node's
     /// own time to that clock's.
     dated_by_machine: BTreeMap<Concerned, Span>,
-    /// The names of customers whose totals have none, with the parts that they show.
-    names: BTreeMap<Key, (u16, Vec<u8>)>,
+    /// The names of customers whose totals have none.
+    names: BTreeMap<Key, CustomerName>,
+}
+
+/// The fields of a [`Note::Name`].
+struct CustomerName {
+    shown: u16,
+    name: Vec<u8>,
 }
 
 /// The charges that have calendar windows.
@@ -95,7 +101,7 @@ impl Unreported {
     }
 
     /// Leaves gaps if the cluster's second `now` shows that the machine's clock was wrong.
-    pub(super) fn check_machine(&mut self, now: u32) {
+    pub(super) fn check_machine_clock(&mut self, now: u32) {
         for (concerned, Span { from, to }) in core::mem::take(&mut self.dated_by_machine) {
             let has_opened = concerned.total.is_none_or(|(_, window)| window.opens_at <= now);
             if has_opened && to.saturating_sub(now) > TRUSTED_LEAD_MAX {
@@ -105,8 +111,8 @@ impl Unreported {
         }
     }
 
-    /// Leaves gaps, because this run ends before it could check the machine's clock.
-    pub(super) fn doubt_machine(&mut self) {
+    /// Leaves gaps, because this process ends before it could check the machine's clock.
+    pub(super) fn doubt_machine_clock(&mut self) {
         for (concerned, span) in core::mem::take(&mut self.dated_by_machine) {
             self.owe(Note::Gap(concerned, Gap { cause: Cause::InDoubt, span }));
         }
@@ -123,7 +129,7 @@ impl Unreported {
     pub(super) fn owe(&mut self, note: Note<'_>) {
         match note {
             Note::Name { key, shown, name } if self.names.len() < NAMES_MAX => {
-                self.names.insert(key, (shown, name.into()));
+                self.names.insert(key, CustomerName { shown, name: name.into() });
             }
             Note::Gap(concerned, Gap { cause, span }) => {
                 let has_capacity =
@@ -169,22 +175,18 @@ impl Unreported {
         while notes.len() < NOTES_BYTES_MAX
             && let Some(((concerned, cause), span)) = self.gaps.pop_first()
         {
-            if !totals.has(concerned, span) {
+            if !totals.may_record_gap(concerned, span) {
                 continue;
             }
 
-            if totals.has_old_rules() {
-                Note::Mark(concerned.limit, span).encode(notes);
-            } else {
-                Note::Gap(concerned, totals.as_known(Gap { cause, span })).encode(notes);
-            }
+            totals.note_that_all_know(concerned, Gap { cause, span }).encode(notes);
         }
     }
 
     /// Like [`Unreported::take_gaps`], for the notes that must follow all gaps and charges.
     pub(super) fn take_last_notes(&mut self, notes: &mut Vec<u8>) {
         while notes.len() < NOTES_BYTES_MAX
-            && let Some((key, (shown, name))) = self.names.pop_first()
+            && let Some((key, CustomerName { shown, name })) = self.names.pop_first()
         {
             Note::Name { key, shown, name: &name }.encode(notes);
         }

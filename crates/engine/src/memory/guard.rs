@@ -69,11 +69,11 @@ pub(crate) enum Taking {
 pub(crate) struct Passage {
     /// The closing that shareholders must confirm before the command is applied.
     pub(crate) recall: Option<Recall>,
-    aside: Vec<Aside>,
+    aside: Vec<UnitsAside>,
 }
 
 /// Units that a command must not take, although the counter does not contain them.
-struct Aside {
+struct UnitsAside {
     charge: Charge,
     /// The units of write-offs.
     owed: u64,
@@ -108,21 +108,21 @@ impl Registry {
 
             let takes = may_take && reading.cost > 0 && charge.effect == Effect::Enforce;
             let leaves = |units: u64| reading.remaining() >= reading.cost.saturating_add(units);
-            let concerns = |share: &u64| *share <= margins.share_max(&charge.quota);
+            let applies_to_quota = |share: &u64| *share <= margins.share_max(&charge.quota);
 
             // Close the counter only if the command would leave less than the shares that concern
             // this quota. The whole margin is no smaller, so it serves as a quick first test.
             let mut unflushed = 0;
             if takes
                 && !leaves(margin.units)
-                && let units @ 1.. = margin.shares.iter().copied().filter(concerns).sum()
+                && let units @ 1.. = margin.shares.iter().copied().filter(applies_to_quota).sum()
                 && !leaves(units)
             {
                 let closing = self.close(charge.key, margins, pinned, now)?;
                 let shares = self
                     .unconfirmed(closing.number)
                     .map(|shareholder| shareholder.share(charge.limit));
-                let unconfirmed_units = shares.filter(concerns).sum();
+                let unconfirmed_units = shares.filter(applies_to_quota).sum();
                 if !leaves(unconfirmed_units) {
                     unflushed = unconfirmed_units;
                 }
@@ -135,7 +135,7 @@ impl Registry {
 
             let owed = margins.owed(charge, pinned, now)?;
             if unflushed > 0 || owed > 0 {
-                passage.aside.push(Aside { charge: *charge, owed, unflushed });
+                passage.aside.push(UnitsAside { charge: *charge, owed, unflushed });
             }
         }
         Ok(passage)
@@ -269,7 +269,7 @@ impl Passage {
             let aside = self.aside.iter().find(|aside| aside.charge.key == charge.key);
             if let Fill::Window { used, ends_after: wait, .. }
             | Fill::Sliding { used, fits_after: wait, .. } = &mut reading.fill
-                && let Some(Aside { unflushed: unflushed @ 1.., .. }) = aside
+                && let Some(UnitsAside { unflushed: unflushed @ 1.., .. }) = aside
                 && used.saturating_sub(*unflushed).saturating_add(reading.cost)
                     <= charge.quota.limit()
             {
@@ -279,7 +279,7 @@ impl Passage {
     }
 }
 
-impl Aside {
+impl UnitsAside {
     fn units(&self) -> u64 {
         self.owed.saturating_add(self.unflushed)
     }

@@ -67,7 +67,8 @@ const UNITS: u64 = 2 * SHARE_MAX - 1;
 /// Set in a cell that has units of several counters.
 const MIXED: u64 = UNITS + 1;
 
-/// The units that a shareholder has admitted from memory, and that its table does not have yet.
+/// The units that a [shareholder](crate::memory::Shareholder) has admitted from memory, and that
+/// its table does not have yet.
 pub struct Pending {
     cells: Box<[AtomicU64]>,
     journals: Box<[Padded]>,

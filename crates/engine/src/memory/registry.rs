@@ -1,4 +1,5 @@
-//! The replicated part of answers from memory: shareholders, closings and write-offs.
+//! The replicated part of answers from memory: shareholders, closings and
+//! [write-offs](crate::memory).
 //!
 //! A shareholder joins, takes its [shares], and *begins* with its first [flush]. Each flush renews
 //! its [`Lease`]. In the end it leaves, or is written off.

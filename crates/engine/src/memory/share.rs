@@ -75,8 +75,9 @@ impl Share {
         Self::quota_min(quota).map_or(0, |parts| quota.limit() / parts)
     }
 
-    /// Whether a shareholder may admit units of this quota. An override may be too small for that,
-    /// or slower than all tiers, so that it would outlast a write-off.
+    /// Whether a [shareholder](crate::memory::Shareholder) may admit units of this quota. An
+    /// override may be too small for that, or slower than all tiers, so that it would outlast a
+    /// write-off.
     #[inline]
     pub(super) fn serves(&self, quota: &Quota) -> bool {
         lengths(quota).is_some_and(|(length, lasts)| {

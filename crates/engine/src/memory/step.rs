@@ -58,7 +58,8 @@ pub enum ShareholderStep {
     /// Asks all shareholders to leave for a while, because the cluster is about to lose its
     /// majority or a member.
     Dismiss,
-    /// Lets no counter pay for the write-offs that a limit has so far. It names no shareholder.
+    /// Lets no counter pay for the [write-offs](crate::memory) that a limit has so far. It names no
+    /// shareholder.
     Forgive(LimitId),
 }
 

@@ -21,8 +21,8 @@ use crate::time::{Nanos, Now, Timestamp};
 
 use super::share::Share;
 
-/// The most write-offs of one limit. Beyond that, the oldest one is added to the next. Only a
-/// cluster without a [`Bound`] gets that far.
+/// The most [write-offs](crate::memory) of one limit. Beyond that, the oldest one is added to the
+/// next. Only a cluster without a [`Bound`] gets that far.
 pub(super) const WRITE_OFFS_MAX: usize = 32;
 
 /// How many shares of one limit may be in use and written off together. A cluster has no bound

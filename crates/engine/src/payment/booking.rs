@@ -1,6 +1,6 @@
 //! Books costs that were used already, and refunds. Neither is ever refused, or reads an estimate.
 //!
-//! Once a window has ended, its counters are gone. The same rules then hold for what the links have
+//! Once a window has ended, its counters are gone. The same rules then apply to what the links have
 //! paid in it, which their totals say.
 //!
 //! For example, a plan has 30 units left and an unused balance 10. Of a cost of 50, the plan pays
@@ -78,7 +78,8 @@ impl Payments<'_> {
         self.parts_within(chain, units, |link| self.left(link, chain, now))
     }
 
-    /// Divides units among links that have `left`. The rest is debt of the last that can have any.
+    /// Divides units among the links in order. `left` says how many each can pay. The rest becomes
+    /// debt of the last link that can have debt.
     pub(super) fn parts_within(
         &self,
         chain: &SplitChain<'_>,
@@ -122,7 +123,7 @@ impl Payments<'_> {
         Ok(())
     }
 
-    /// Takes a link's part from its grants or its counter.
+    /// Takes a link's part from its [grants](crate::credits::Grant) or its counter.
     fn take(&mut self, link: &Charge, chain: &SplitChain<'_>, part: u64, now: Now) {
         if link.is_prepaid() {
             let books = self.books;
@@ -182,7 +183,7 @@ impl Payments<'_> {
     fn give_back(&mut self, link: &Charge, chain: &SplitChain<'_>, part: u64, now: Now) -> u64 {
         if link.quota.kind() == Kind::Prepaid {
             let books = self.books;
-            if books.holds.have_begun() && books.with_balance(link.key, |_| ()).is_none() {
+            if books.refunds_by_totals() && books.with_balance(link.key, |_| ()).is_none() {
                 // The balance was given up, but its total is still billed.
                 return part.min(self.paid(link, chain, now));
             }
@@ -211,7 +212,7 @@ impl Payments<'_> {
             && self.totals.series_of(link.limit).is_none()
         {
             let series = customer.series_of(link.key);
-            self.totals.open_in(series, link.key, window, now, &self.allowance);
+            self.totals.create_total_in(series, link.key, window, now, &self.allowance);
         }
 
         let added = Units { window: chain.window, units, is_reserved: chain.reserved_at.is_some() };
@@ -275,6 +276,6 @@ impl Payments<'_> {
     fn paid_after(&self, link: &Charge, window: Window) -> u64 {
         let remembered = self.books.with_balance(link.key, |balance| balance.paid_after(window));
         let by_totals = self.totals.with_customer(link.key, |customer| customer.paid_after(window));
-        remembered.max(by_totals.filter(|_| self.books.holds.have_begun())).unwrap_or(0)
+        remembered.max(by_totals.filter(|_| self.books.refunds_by_totals())).unwrap_or(0)
     }
 }

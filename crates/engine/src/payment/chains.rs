@@ -1,4 +1,4 @@
-//! Finds the split chains among the charges of a command.
+//! Finds the [split chains](crate::payment) among the charges of a command.
 
 use alloc::vec::Vec;
 
@@ -19,7 +19,7 @@ pub(crate) struct Positions(u64);
 pub(crate) struct SplitChain<'c> {
     /// The links in the order of their ranks. The costs in these charges are ignored.
     pub(crate) links: &'c [Charge],
-    /// `None`: it is not known, and has ended.
+    /// `None` stands for a window that has ended, and whose boundaries are no longer known.
     pub(crate) window: Option<Window>,
     /// The second of the reservation, if the units belong to one. Grants that have expired since
     /// still pay, and the totals of the window are still open.
@@ -81,7 +81,8 @@ impl<'c> SplitChain<'c> {
         self.window.is_some_and(|window| seconds_of(now.calendar()) < window.ends_at)
     }
 
-    /// The second that decides which grants pay. A repair of the clock may have set `now` back.
+    /// The second that decides which [grants](crate::credits::Grant) pay. A repair of the clock may
+    /// have set `now` back.
     pub(super) fn asked_at(&self, now: Now) -> u32 {
         seconds_of(now.calendar()).min(self.reserved_at.unwrap_or(u32::MAX))
     }
@@ -99,8 +100,8 @@ pub fn has_payment(charges: &[Charge]) -> bool {
 pub(crate) fn split_chains(charges: &[Charge]) -> impl Iterator<Item = Positions> {
     let charges = &charges[..charges.len().min(CHARGES_MAX)];
     let mut seen = Positions::default();
-    charges.iter().enumerate().filter_map(move |(first, head)| {
-        let chain = head.on.split_chain().filter(|_| !seen.contains(first))?;
+    charges.iter().enumerate().filter_map(move |(first, first_link)| {
+        let chain = first_link.on.split_chain().filter(|_| !seen.contains(first))?;
         let mut links = Positions::default();
         for (position, charge) in (first..).zip(&charges[first..]) {
             if charge.on.split_chain() == Some(chain) {
@@ -113,7 +114,8 @@ pub(crate) fn split_chains(charges: &[Charge]) -> impl Iterator<Item = Positions
 }
 
 /// Lets one link pay the whole cost in each split chain that has a link in shadow mode. Until
-/// [holds have begun](crate::state::State::have_holds_begun), a member would enforce that link.
+/// [holds have begun](crate::state::State::have_holds_begun), a member of the cluster may run a
+/// release that would enforce that link.
 pub fn unsplit_shadowed(charges: &mut [Charge]) {
     for position in 0..charges.len() {
         let Charge { on, effect, .. } = charges[position];

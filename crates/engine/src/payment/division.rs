@@ -29,7 +29,7 @@ const DENIAL: Charge = Charge { quota: Quota::Blocked(Kind::Cap), cost: 1, ..Cha
 pub(crate) enum Purpose {
     /// They are booked.
     Check,
-    /// Nothing.
+    /// They are only shown.
     Peek,
     /// They are held, after all earlier holds.
     Hold,
@@ -53,11 +53,13 @@ pub(super) struct LinkPart {
     pub(super) reading: Reading,
     /// The units that were booked on it before the request.
     pub(super) booked: u64,
-    /// What it can pay of this request, and how much of that is free.
+    /// What it can pay of this request.
     left: u64,
+    /// The units of `left` that no reservation holds.
     free: u64,
-    /// What this request takes of `left` and of `free`.
+    /// What this request takes of `left`. This decides who is billed.
     paid: u64,
+    /// What this request takes of `free`. This decides whether it passes.
     claimed: u64,
 }
 
@@ -86,8 +88,9 @@ impl Division {
         }
     }
 
-    /// Chooses the binding limit. Of a split chain, only the last link that the request reaches can
-    /// bind: one that is emptied or held holds nobody back while a later one has units.
+    /// Chooses the binding limit. Of a [split chain](crate::payment), only the last link that the
+    /// request reaches can bind: one that is emptied or held stops no request while a later one has
+    /// units.
     #[inline]
     pub(crate) fn bind(
         &self,
@@ -168,7 +171,7 @@ impl Payments<'_> {
             for position in positions {
                 self.add_link(charges, position, &held, now, division)?;
             }
-            self.share_out(&charges[positions.first()], purpose, &mut division.links[from..]);
+            self.divide_chain(&charges[positions.first()], purpose, &mut division.links[from..]);
         }
 
         for (position, charge) in charges.iter().enumerate() {
@@ -231,7 +234,7 @@ impl Payments<'_> {
         let mut free = left.saturating_sub(held);
         reading.count_as_used(held);
 
-        // Several parts of one check may be for the same customer.
+        // Several chains of one check may be for the same customer.
         for earlier in division.links.iter().filter(|link| charges[link.position].key == key) {
             left = left.saturating_sub(earlier.paid);
             free = free.saturating_sub(earlier.claimed);
@@ -269,11 +272,11 @@ impl Payments<'_> {
         Ok(())
     }
 
-    /// Decides one split chain, whose first charge is `head`, and gives its links their parts.
+    /// Decides one split chain, and gives its links their parts.
     #[inline]
-    fn share_out(&self, head: &Charge, purpose: Purpose, links: &mut [LinkPart]) {
+    fn divide_chain(&self, first_link: &Charge, purpose: Purpose, links: &mut [LinkPart]) {
         // Past use is booked whatever the verdict, so its check only asks whether anything is free.
-        let cost = if head.on.is_past_use() { 1 } else { head.cost };
+        let cost = if first_link.on.is_past_use() { 1 } else { first_link.cost };
         let free = links.iter().fold(0, |sum, link| link.free.saturating_add(sum));
         let is_short = free < cost || (free == 0 && links.iter().any(|link| self.is_in_debt(link)));
         let ends_in_shadow = links.last().is_some_and(|link| link.reading.effect == Effect::Shadow);
@@ -294,7 +297,7 @@ impl Payments<'_> {
             if paid == 0 {
                 link.reading.effect = Effect::Standby;
             }
-            if head.on.is_past_use() {
+            if first_link.on.is_past_use() {
                 link.reading.fits = link.left > 0;
             } else {
                 link.paid = paid;
@@ -312,7 +315,7 @@ impl Payments<'_> {
             shadow.reading.fits = cost == 0 || purpose == Purpose::Hold;
             shadow.reading.effect = Effect::Shadow;
         } else if unpaid > 0 {
-            // Only an earlier part of the same check, with other links, can have taken the units.
+            // Only an earlier chain of the same check, with other links, can have taken the units.
             deny(links, cost);
         } else if cost == 0 {
             // No link pays, so the answer shows the one that would pay next.
@@ -324,12 +327,12 @@ impl Payments<'_> {
 
     /// Whether a link has paid more than it had, so that not even a cost of 0 fits it.
     fn is_in_debt(&self, link: &LinkPart) -> bool {
-        link.booked > link.reading.limit() && self.books.holds.have_begun()
+        link.booked > link.reading.limit() && self.books.denies_zero_cost_in_debt()
     }
 }
 
 /// Chooses the link that denies, and puts the others on standby. The chosen one tells the caller
-/// best what would help: the next window, a grant, or nothing.
+/// best what would help: the next window, a [grant](crate::credits::Grant), or nothing.
 fn deny(links: &mut [LinkPart], cost: u64) {
     let mut in_next_window = 0_u64;
     for link in links.iter_mut() {

@@ -1,12 +1,15 @@
-//! Finds the split chains that the past use of a denied request has [drained](Reading::is_drained).
+//! Finds the [split chains](crate::payment) that the past use of a denied request has
+//! [drained](Reading::is_drained).
 
 use crate::charge::{Charge, Effect};
 use crate::decision::Reading;
 
 use super::chains::split_chains;
 
-/// Lets one link of each drained chain say what would help: the next window, or else a grant. The
-/// fills of `readings` must have the past use and the held units.
+/// Chooses the link of each drained chain that the answer shows, and puts the others on
+/// [standby](super::division). It prefers a plan, whose next window will help, to a balance, which
+/// needs a [grant](crate::credits::Grant). The fills of `readings` must have the past use and the
+/// held units.
 #[cold]
 pub(crate) fn note_drained_chains(charges: &[Charge], readings: &mut [Reading]) {
     for links in split_chains(charges) {

@@ -1,5 +1,6 @@
-//! What is *held*: the units that each link would pay if all open holds were booked now, each sum
-//! on its own terms, and the oldest first. What a link would have left then is *free*.
+//! What is *held*: the units that each link would pay if all open [holds](crate::holds) were booked
+//! now, each sum on its own terms, and the oldest first. What a link would have left then is
+//! *free*.
 //!
 //! For example, a plan has 30 units left and a balance 100. A hold of 50 holds all 30 of the plan,
 //! and 20 of the balance. A check of 80 passes, and the plan pays 30 of it all the same.
@@ -22,7 +23,14 @@ use super::chains::SplitChain;
 
 /// The held units of the locked customers.
 #[derive(Default)]
-pub(crate) struct Held(SmallVec<[(Key, Source, u64); 8]>);
+pub(crate) struct Held(SmallVec<[HeldUnits; 8]>);
+
+/// The units that the link with this key would take from one source.
+struct HeldUnits {
+    key: Key,
+    source: Source,
+    units: u64,
+}
 
 /// Where a link would take units from.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,9 +51,9 @@ enum Source {
 pub struct Statement {
     /// The balance as if its holds were booked.
     pub balance: Arc<Balance>,
-    /// What is only held of the grants' use.
+    /// The part of each grant's use in `balance` that is only held, and not spent yet.
     pub held: Vec<Draw>,
-    /// What is only held of the debt.
+    /// The part of the debt in `balance` that is only held.
     pub held_debt: u64,
 }
 
@@ -54,7 +62,7 @@ impl Source {
         if chain.is_running(now) { Self::Counter } else { Self::Past(chain.window) }
     }
 
-    /// Whether a request of this second would miss the units.
+    /// Whether a request of this second could have had the units, if they were not held.
     fn counts_at(self, second: u32) -> bool {
         match self {
             Self::Counter | Self::Debt => true,
@@ -65,13 +73,13 @@ impl Source {
 }
 
 impl Held {
-    /// The held units of a link that a new request would miss.
+    /// The held units of a link that a new request could otherwise have.
     #[inline]
     pub(crate) fn of(&self, key: Key, now: Now) -> u64 {
         self.sum(key, |source| source.counts_at(seconds_of(now.calendar())))
     }
 
-    /// The held units of a link that a booking on this chain would miss.
+    /// The held units of a link that a booking on this chain could otherwise have.
     fn within(&self, link: &Charge, chain: &SplitChain<'_>, now: Now) -> u64 {
         if link.is_prepaid() {
             let second = chain.asked_at(now);
@@ -82,14 +90,14 @@ impl Held {
 
     #[inline]
     fn sum(&self, key: Key, counts: impl Fn(Source) -> bool) -> u64 {
-        let counted = self.0.iter().filter(|(known, source, _)| *known == key && counts(*source));
-        counted.fold(0, |sum, (.., units)| sum.saturating_add(*units))
+        let counted = self.0.iter().filter(|held| held.key == key && counts(held.source));
+        counted.fold(0, |sum, held| sum.saturating_add(held.units))
     }
 
     fn add(&mut self, key: Key, source: Source, units: u64) {
-        match self.0.iter_mut().find(|known| known.0 == key && known.1 == source) {
-            Some((.., held)) => *held = held.saturating_add(units),
-            None => self.0.push((key, source, units)),
+        match self.0.iter_mut().find(|held| held.key == key && held.source == source) {
+            Some(held) => held.units = held.units.saturating_add(units),
+            None => self.0.push(HeldUnits { key, source, units }),
         }
     }
 
@@ -170,7 +178,8 @@ impl Payments<'_> {
     pub(crate) fn statement(&self, key: Key, now: Now) -> Option<Statement> {
         let mut held = Vec::new();
         let mut held_debt = 0;
-        for (_, source, units) in self.held(now).0.into_iter().filter(|(known, ..)| *known == key) {
+        let of_balance = self.held(now).0.into_iter().filter(|held| held.key == key);
+        for HeldUnits { source, units, .. } in of_balance {
             match source {
                 Source::Grant { number, .. } => held.push(Draw { grant: number, units }),
                 _ => held_debt = units,

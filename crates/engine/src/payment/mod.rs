@@ -1,7 +1,7 @@
 //! Payments: charges on split [chains] and prepaid balances. The table knows neither.
 //!
 //! In a *split* chain, several links may each pay a part of one cost. To *book* a cost is to take
-//! it from counters and grants, and to add it to totals.
+//! it from counters and [grants](crate::credits::Grant), and to add it to totals.
 //!
 //! | what happens | the rule | file |
 //! | --- | --- | --- |
@@ -125,7 +125,8 @@ impl<'a> Payments<'a> {
     }
 }
 
-/// Whose link a charge is. Each link has a series for as long as the policy has that link.
+/// Whose link a charge is. Each link has a [series](crate::totals::Series) for as long as the
+/// policy has that link.
 #[inline]
 pub(crate) fn customer_of(link: &Charge, totals: &Totals) -> CustomerId {
     CustomerId::of(totals.series_of(link.limit).unwrap_or(SeriesId(0)), link.key)

@@ -13,8 +13,8 @@ use crate::totals::seconds_of;
 use super::amount::Amount;
 use super::part::ReservedPart;
 
-/// Lowers the amounts of a new reservation to the free units of its split chains, as far as the
-/// client allows it. It has a part for each of its charges.
+/// Lowers the amounts of a new reservation to the free units of its [split chains](crate::payment),
+/// as far as the client allows it. It has a part for each of its charges.
 pub(super) fn fit_chains(
     charges: &[Charge],
     parts: &[ReservedPart],

@@ -12,8 +12,8 @@ use crate::totals::seconds_of;
 use super::amount::Amount;
 use super::step::{PaidLink, Terms};
 
-/// The estimate of a reservation on one split chain or balance. Its customer must be locked for
-/// each step.
+/// The estimate of a reservation on one [split chain](crate::payment) or balance. Its customer must
+/// be locked for each step.
 #[derive(Clone, Debug)]
 pub(super) struct Hold {
     pub(super) id: HoldId,
@@ -21,8 +21,8 @@ pub(super) struct Hold {
     pub(super) links: Vec<Charge>,
     pub(super) terms: Terms,
     pub(super) reserved_at: u32,
-    /// Whether there was memory for the links' totals. The settlement then needs none: it frees
-    /// more than they take.
+    /// Whether there was memory for the links' totals. The settlement then gets them however full
+    /// the memory is, because it frees more than they take.
     pub(super) is_sure_of_totals: bool,
 }
 

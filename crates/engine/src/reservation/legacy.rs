@@ -16,7 +16,7 @@ use crate::totals::seconds_of;
 use super::amount::Amount;
 use super::part::ReservedPart;
 
-/// The parts of one split chain.
+/// The parts of one [split chain](crate::payment).
 pub(super) struct ChargedChain {
     positions: Positions,
     links: Links,

@@ -17,8 +17,8 @@ use super::step::Terms;
 /// A part remembers this many of its latest charges. Earlier ones cannot be refunded.
 pub(super) const REFUNDABLE_MAX: usize = 8;
 
-/// A part remembers this many of the first grants that have paid for it. The first grants to pay
-/// are also the first to expire.
+/// A part remembers this many of the first grants that have paid for it. The first
+/// [grants](crate::credits::Grant) to pay are also the first to expire.
 pub(super) const DRAWS_MAX: usize = 2 * OPEN_GRANTS_MAX;
 
 /// A *part* of a reservation: what it was charged on one limit.
@@ -44,7 +44,7 @@ impl ReservedPart {
         }
     }
 
-    /// Whether it is a link of a split chain, which is settled as a whole.
+    /// Whether it is a link of a [split chain](crate::payment), which is settled as a whole.
     pub(super) fn is_split(&self) -> bool {
         self.charge.on.split_chain().is_some()
     }

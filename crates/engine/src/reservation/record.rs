@@ -87,7 +87,8 @@ impl Reservation {
         });
     }
 
-    /// Turns the parts of its split chains into holds. `customers` has the customer of each link.
+    /// Turns the parts of its [split chains](crate::payment) into holds. `customers` has the
+    /// customer of each link.
     pub(super) fn open_holds(
         &mut self,
         customers: &[(Key, CustomerId)],
@@ -235,7 +236,7 @@ impl Reservation {
         self.amounts = amounts;
         let now = stamp.now();
         legacy::settle(&mut self.parts, &self.amounts, payments, now);
-        if payments.books.holds.have_begun() {
+        if payments.books.notes_uncounted_settlements() {
             self.note_uncounted(payments, now);
         }
 
@@ -260,7 +261,8 @@ impl Reservation {
             .all(|(hold, units_max)| hold.terms.units(amounts) <= units_max)
     }
 
-    /// Leaves a gap for each limit with a quota of 0 on which units were settled.
+    /// Leaves a [gap](crate::totals::Gap) for each limit with a quota of 0 on which units were
+    /// settled.
     fn note_uncounted(&self, payments: &Payments<'_>, now: Now) {
         let to = seconds_of(now.calendar());
         let from = to.saturating_sub(now.time.since(self.began_at).as_secs_ceil() as u32);

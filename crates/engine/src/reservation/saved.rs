@@ -68,7 +68,8 @@ pub struct ReservedTotal {
     pub key: Key,
     /// Its window.
     pub window: Window,
-    /// Its series, if it is for a link of a hold. Such a total may not exist yet.
+    /// Its [series](crate::totals::Series), if it is for a link of a hold. Such a total may not
+    /// exist yet.
     pub series: Option<SeriesId>,
 }
 

@@ -172,7 +172,8 @@ pub struct Receipt {
     pub granted: Vec<(Meter, u64)>,
     /// Time until the expiry. Zero unless the reservation is still open.
     pub expires_after: Nanos,
-    /// After a settlement, the links of split chains and the balances that have paid for it.
+    /// After a settlement, the links of [split chains](crate::payment) and the balances that have
+    /// paid for it.
     pub paid: Vec<PaidLink>,
 }
 
@@ -181,7 +182,7 @@ pub struct Receipt {
 pub struct PaidLink {
     /// The link.
     pub limit: LimitId,
-    /// Its series, which outlives a change of its name.
+    /// Its [series](crate::totals::Series), which outlives a change of its name.
     pub series: SeriesId,
     /// The customer's key there.
     pub key: Key,

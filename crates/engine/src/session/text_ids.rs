@@ -337,7 +337,7 @@ impl TextIds {
         self.change(id, |record| record.payers = payers);
     }
 
-    /// Remembers what an amendment with these charges has changed.
+    /// Remembers what an [amendment](crate::charge::Amend) with these charges has changed.
     pub fn note_amended(&mut self, id: TextId, charges: &[Charge], adjusted: &[Adjusted]) {
         self.change(id, |record| {
             record.payers = Payers::among(charges.iter());

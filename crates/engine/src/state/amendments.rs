@@ -85,7 +85,7 @@ impl State {
         details: &mut Details,
     ) -> Outcome {
         let amended = match amend {
-            Amend::Late(admitted) if !self.totals.has_old_rules() => {
+            Amend::Late(admitted) if self.totals.follows_chains_in_late_charges() => {
                 self.charge_late(charges, admitted, pinned, stamp.now(), details)
             }
             Amend::Set(_) if are_balances(charges) => Err(Refusal::BalanceCannotBeSet),
@@ -259,7 +259,7 @@ impl State {
         details.receipt = None;
 
         let mut reached = charges.to_vec();
-        if self.have_holds_begun() {
+        if self.revokes_only_reached_links() {
             reached.retain(|charge| !done.payers.ends_before(charge));
         }
         for paid in &refund_groups(&reached) {

@@ -107,8 +107,8 @@ pub struct Budget {
     records: AtomicU64,
     reserves: Reserves,
     /// What the APIs have not taken of their reserves for totals.
-    kept_for_totals: AtomicU64,
-    /// What floods must leave free for totals and grants. It includes `kept_for_totals`.
+    unused_totals_reserves: AtomicU64,
+    /// The bytes of the [claim of money](money). It includes `unused_totals_reserves`.
     claim: AtomicU64,
     /// While all totals have fewer bytes than this, every strict limit has memory for more.
     ample_totals: AtomicU64,
@@ -123,7 +123,7 @@ impl Budget {
             allocated_elsewhere: Default::default(),
             records: AtomicU64::new(0),
             reserves: Reserves::default(),
-            kept_for_totals: AtomicU64::new(0),
+            unused_totals_reserves: AtomicU64::new(0),
             claim: AtomicU64::new(0),
             ample_totals: AtomicU64::new(u64::MAX),
         }
@@ -303,7 +303,8 @@ impl<'s> Headroom<'s> {
     pub fn unreserved(&self, percent: u64) -> u64 {
         let unused = self.table_copies * self.state.budget.reserves.unused();
         let kept_back = unused.saturating_sub(self.percent(RESERVES_ON_TOP_PERCENT));
-        let for_totals = HEAP_COPIES * self.state.budget.kept_for_totals.load(Ordering::Relaxed);
+        let for_totals =
+            HEAP_COPIES * self.state.budget.unused_totals_reserves.load(Ordering::Relaxed);
         self.percent(percent).saturating_sub(kept_back.saturating_add(for_totals).max(self.claim()))
     }
 
@@ -336,7 +337,7 @@ impl<'s> Headroom<'s> {
 
     /// What remains for totals once not even known customers may grow.
     fn headroom_when_full(&self) -> TotalsHeadroom {
-        if self.state.have_holds_begun() && self.free_for_totals() > 0 {
+        if self.state.gives_last_memory_to_money() && self.free_for_totals() > 0 {
             TotalsHeadroom::OnlyMoney
         } else {
             TotalsHeadroom::None
@@ -397,8 +398,9 @@ impl<'s> Headroom<'s> {
         let plain = self.state.plain_charges(charges, pinned, now);
         for (index, charge) in pinned.needing_capacity(&plain, now) {
             demand += self.admit_total(command, &charges[index], charges, now)?;
-            let (pooled, is_new_counter) = pinned.demand(charge, units.unwrap_or(charge.cost), now);
-            let counter = Demand { pooled, heap: 0 };
+            let addition = pinned.demand(charge, units.unwrap_or(charge.cost), now);
+            let is_new_counter = addition.is_new_counter;
+            let counter = Demand { pooled: addition.bytes, heap: 0 };
             let fits_unreserved = if is_new_counter {
                 self.takes_billed_counter(counter, &charges[index], charges)
                     || self.takes_counter(counter, pinned.table())

@@ -19,8 +19,8 @@ impl State {
         limits
     }
 
-    /// Drops the write-offs of the limits that have lost their numbers after an edition. All nodes
-    /// of a cluster must do that at the same entry.
+    /// Drops the [write-offs](crate::memory) of the limits that have lost their numbers after an
+    /// edition. All nodes of a cluster must do that at the same entry.
     pub fn drop_write_offs(&self, numbering: &Numbering, since: Edition) {
         self.shareholders
             .change(|registry| registry.renumber(|limit| numbering.current(limit, since)));

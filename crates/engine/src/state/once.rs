@@ -6,15 +6,112 @@
 
 use alloc::vec::Vec;
 
+use crate::allowance::Allowance;
 use crate::charge::Charge;
 use crate::command::{Outcome, allowed_before};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
-use crate::payment::Payments;
+use crate::group::Details;
+use crate::payment::{Payments, has_payment};
 use crate::permit::{Permit, PermitId};
 use crate::quota::Quota;
-use crate::session::{Done, GivenPermit, RequestId, Sessions};
+use crate::session::{Done, GivenPermit, IdStats, RequestId, SessionError, Sessions, TextId};
 use crate::table::{Pinned, Stamp};
-use crate::time::Now;
+use crate::time::{Now, Timestamp};
+use crate::totals::seconds_of;
+
+use super::metered::MeteredGuard;
+use super::{State, denied_past_use, lock};
+
+impl State {
+    /// The sessions, which the hash leaves out.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn saved_sessions(&self) -> (u64, Vec<crate::session::SavedSession>) {
+        lock(&self.sessions).saved()
+    }
+
+    /// Whether the request with this id was done. That counts as a use of its session.
+    pub fn is_done(&self, id: RequestId, now: Timestamp) -> bool {
+        lock(&self.sessions).find(id, now).is_ok_and(|done| done.is_some())
+    }
+
+    /// What is remembered of the request with this id, if it was done. It changes nothing.
+    pub fn done(&self, id: RequestId) -> Option<Done> {
+        lock(&self.sessions).peek(id)
+    }
+
+    /// Whether another request has used this id. It changes nothing.
+    pub fn is_reused(&self, id: TextId) -> bool {
+        lock(&self.sessions).text_ids.peek(id).is_err()
+    }
+
+    /// Stats of the request ids that callers have chosen.
+    pub fn id_stats(&self, now: Timestamp) -> IdStats {
+        lock(&self.sessions).text_ids.stats(now)
+    }
+
+    /// Locks the sessions for a request with an id, and returns what they remember of it.
+    pub(super) fn begin_once(
+        &self,
+        id: RequestId,
+        now: Now,
+        allowance: &Allowance,
+    ) -> Result<(MeteredGuard<'_, Sessions>, Option<Done>), SessionError> {
+        let mut sessions = lock(&self.sessions);
+        let done = sessions.find(id, now.time)?;
+        if done.is_none()
+            && let RequestId::Text(id) = id
+        {
+            sessions.text_ids.free_capacity(id, seconds_of(now.calendar()), allowance)?;
+        }
+        Ok((sessions, done))
+    }
+
+    /// Decides a check with an id. The totals count it only if it was not done before.
+    pub(super) fn check_once<F: FnMut() -> Now>(
+        &self,
+        charges: &[Charge],
+        id: RequestId,
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+        details: &mut Details,
+    ) -> Result<Outcome, SessionError> {
+        let Details { readings, allowance, .. } = details;
+        let (mut sessions, done) = self.begin_once(id, stamp.now(), allowance)?;
+        let charges = &denied_past_use::unpaid(charges, id, &sessions);
+        let payments = &mut self.payments(pinned, allowance);
+        if has_payment(charges) {
+            payments.lock_payers(charges);
+            stamp.renew();
+        }
+        let outcome = check(payments, &mut sessions, charges, id, done, stamp, readings);
+        match &outcome {
+            Outcome::Repeated(_) => sessions.note_repeat(id),
+            Outcome::Decided(decision) if done.is_none() => {
+                let remembers_past_use =
+                    matches!(id, RequestId::Text(_)) || self.remembers_past_use_in_sessions();
+                if decision.verdict == Verdict::Deny && remembers_past_use {
+                    denied_past_use::note_denial(charges, id, &mut sessions);
+                }
+                if self.totals.is_in_use() {
+                    self.totals.count_check(charges, readings, decision, allowance);
+                }
+            }
+            _ => {}
+        }
+        Ok(outcome)
+    }
+
+    /// Whether the request with this id may take memory. One that was done before takes none,
+    /// unless it has lost its permit.
+    pub(super) fn needs_capacity(&self, id: RequestId, pinned: &Pinned<'_>, now: Now) -> bool {
+        match lock(&self.sessions).find(id, now.time) {
+            Ok(None) => true,
+            Ok(Some(done)) => done.permit.is_some_and(|given| !pinned.has_permit(given.id, now)),
+            // `apply` answers an unusable id with `BadId`, which takes no memory.
+            Err(_) => false,
+        }
+    }
+}
 
 /// Decides a check that is charged only once, however often the client sends it. A denial is not
 /// remembered, so the check is decided again.
@@ -27,7 +124,7 @@ use crate::time::Now;
 /// | is in use | the same permit, renewed for as long as it was first given |
 /// | ended with its lease or its connections | a new one if there is capacity, else a denial |
 /// | was released | none, because the client is done: an old frame has arrived late |
-pub(super) fn check<F: FnMut() -> Now>(
+fn check<F: FnMut() -> Now>(
     payments: &mut Payments<'_>,
     sessions: &mut Sessions,
     charges: &[Charge],

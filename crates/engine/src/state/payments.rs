@@ -63,7 +63,7 @@ impl State {
         self.payments_of(customer, pinned).held(now).of(link.key, now)
     }
 
-    /// The statement of a balance, if its key has had a grant.
+    /// The statement of a balance, if its key has had a [grant](crate::credits::Grant).
     pub fn statement(&self, series: SeriesId, key: Key, now: Now) -> Option<Statement> {
         self.payments_of(CustomerId::of(series, key), &self.table().pin()).statement(key, now)
     }
@@ -206,8 +206,8 @@ impl State {
         Ok(changed)
     }
 
-    /// Amends one split chain. Returns an entry for each link that has changed, or for all links if
-    /// none has.
+    /// Amends one [split chain](crate::payment). Returns an entry for each link that has changed,
+    /// or for all links if none has.
     fn amend_chain(
         &self,
         links: Vec<Charge>,

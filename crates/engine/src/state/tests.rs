@@ -5,7 +5,8 @@ use crate::key::Key;
 use crate::quota::Quota;
 use crate::reservation::Reservation;
 use crate::store::Program;
-use crate::time::Nanos;
+use crate::table::SweepCursor;
+use crate::time::{Nanos, UtcTime};
 
 use super::*;
 

@@ -84,7 +84,7 @@ impl Clears {
     }
 
     /// Whether a clear of a whole database has deleted this key.
-    pub(super) fn have_flushed(&self, entry: &StoreEntry) -> bool {
+    pub(super) fn have_emptied_database_of(&self, entry: &StoreEntry) -> bool {
         self.unfinished.iter().any(|clear| clear.prefix.is_empty() && clear.covers(entry))
     }
 

@@ -188,7 +188,7 @@ impl Sizes {
     /// Notes that an entry has left its page.
     fn remove(&mut self, entry: &StoreEntry, clears: &mut Clears) {
         self.all.remove(entry);
-        if !clears.have_flushed(entry) {
+        if !clears.have_emptied_database_of(entry) {
             self.databases[usize::from(entry.database())].remove(entry);
         }
         clears.count_if_deleted(entry);

@@ -31,11 +31,12 @@ use crate::permit::Permit;
 use crate::quota::Quota;
 use crate::time::{Nanos, Now};
 
-use super::check::{
-    ReadPurpose, first_reading, needed, reading, taken, total_cost, within_charges, within_window,
+use super::charges::{
+    first_reading, needed, reading, taken, total_cost, within_charges, within_window,
 };
 use super::locked::{CounterChange, LockedCounter};
 use super::permits::NewPermit;
+use super::read::ReadPurpose;
 use super::slot::{SlotId, SnapshotTag};
 use super::{Pinned, Stamp};
 

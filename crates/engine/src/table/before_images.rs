@@ -108,8 +108,8 @@ impl BeforeImageList {
     }
 }
 
-/// The words of one before-image. If its payload is a cell, a ring or a stake, that is a copy and
-/// belongs to the image.
+/// The words of one before-image. If its payload is a cell, a ring or a
+/// [stake](crate::permit::Permit), that is a copy and belongs to the image.
 struct ImageRecord([AtomicU64; 5]);
 
 /// Bytes of a before-image, without its copy.

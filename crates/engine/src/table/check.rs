@@ -26,31 +26,22 @@
 
 use alloc::vec::Vec;
 
-use crate::chain;
 use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Effect};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::kinds::{CounterStorage, Fill, NarrowCharge};
 use crate::quota::Quota;
 use crate::sync::SpinWait;
-use crate::time::{Nanos, Now};
+use crate::time::Now;
 use crate::turn::MaxDelay;
 
+use super::charges::{decision, first_reading, needed, reading, within_charges, within_window};
+use super::read::ReadPurpose;
 use super::shard::{KeySlot, Search, Shard};
 use super::slot::{Payload, Slot, SlotId, Word, WordState};
 use super::{Pinned, Stamp};
 
 /// Most checks have no more charges than this.
 const CHARGES_USUAL: usize = 4;
-
-/// Why counters are read without being charged.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReadPurpose {
-    /// A real check that is expected to be denied. It may remove permits that have expired, and
-    /// convert buckets whose quota has changed.
-    Check,
-    /// A peek, which must change nothing: replicas that answer different peeks must stay equal.
-    Peek,
-}
 
 /// What came of [`Pinned::check_one_swapping`].
 enum SwapOutcome {
@@ -342,139 +333,6 @@ impl Pinned<'_> {
         }
     }
 
-    /// Says what [`Pinned::check`] would decide, and charges nothing. If no counter is locked for
-    /// it, other threads may charge between two readings.
-    ///
-    /// # Errors
-    /// See [`Refusal`]. A full table is no error here.
-    pub fn peek<F: FnMut() -> Now>(
-        &self,
-        charges: &[Charge],
-        stamp: &mut Stamp<F>,
-        readings: &mut Vec<Reading>,
-    ) -> Result<Decision, Refusal> {
-        self.read_all(charges, stamp, readings, ReadPurpose::Peek)
-    }
-
-    /// The charges of a check that may need capacity now, each with its index. This leaves out only
-    /// the links of a chain that would not pay. If the peek fails, the payers are unknown, so no
-    /// charge is left out.
-    pub fn needing_capacity<'c>(
-        &self,
-        charges: &'c [Charge],
-        now: Now,
-    ) -> impl Iterator<Item = (usize, &'c Charge)> + use<'c> {
-        let mut readings = Vec::new();
-        if chain::has_choice(charges)
-            && self.peek(charges, &mut Stamp::at(now), &mut readings).is_err()
-        {
-            readings.clear();
-        }
-
-        let is_on_standby =
-            move |index: usize| readings.get(index).is_some_and(Reading::is_on_standby);
-        charges.iter().enumerate().filter(move |(index, _)| !is_on_standby(*index))
-    }
-
-    /// Reads all limits as of the same time and decides, without charging.
-    ///
-    /// `purpose` says whether counters may be brought up to date on the way.
-    fn read_all<F: FnMut() -> Now>(
-        &self,
-        charges: &[Charge],
-        stamp: &mut Stamp<F>,
-        readings: &mut Vec<Reading>,
-        purpose: ReadPurpose,
-    ) -> Result<Decision, Refusal> {
-        self.table.within_horizon(stamp.now())?;
-        within_charges(charges)?;
-
-        if !self.read_unlocked(charges, stamp.now(), readings)? {
-            self.read_locked(charges, stamp, readings, purpose)?;
-        }
-        if chain::has_choice(charges) {
-            chain::choose(charges, readings);
-        }
-
-        let decision = decision(readings, stamp.now());
-        let delay = if decision.verdict == Verdict::Allow {
-            readings.iter().map(Reading::turn).max().unwrap_or_default()
-        } else {
-            Nanos::ZERO
-        };
-        Ok(Decision { delay, ..decision })
-    }
-
-    /// Reads all counters without a lock. Returns false if one of them must be locked to be read.
-    fn read_unlocked(
-        &self,
-        charges: &[Charge],
-        now: Now,
-        readings: &mut Vec<Reading>,
-    ) -> Result<bool, Refusal> {
-        readings.clear();
-        for charge in charges {
-            let cost = total_cost(charges, charge)?;
-            let Some(fill) = self.fill_unlocked(charge, now)? else { return Ok(false) };
-            let fits = charge.fits(fill, cost);
-            readings.push(Reading { cost, fits, ..reading(charge, fill) });
-        }
-        Ok(true)
-    }
-
-    /// The fill of one counter at `now`, for a check of the charge's cost. It changes nothing.
-    ///
-    /// # Errors
-    /// See [`Refusal`].
-    #[inline]
-    pub fn read(&self, charge: &Charge, now: Now) -> Result<Fill, Refusal> {
-        self.table.within_horizon(now)?;
-        if let Some(fill) = self.fill_unlocked(charge, now)? {
-            return Ok(fill);
-        }
-        let Some(locked) = self.lock_existing(SlotId::of(charge)) else {
-            return Ok(charge.quota.fill_narrow(0, now));
-        };
-        let fill = self.fill_after_catch_up(&locked, charge, charge.cost, now);
-        self.unlock(&locked, charge.key);
-        Ok(fill)
-    }
-
-    /// The fill of a counter at `now`. `None`: it must be locked to be read, because it is wide,
-    /// its quota has changed, or another thread has locked it and may charge it at a later time.
-    pub(super) fn fill_unlocked(&self, charge: &Charge, now: Now) -> Result<Option<Fill>, Refusal> {
-        if charge.quota.storage() == CounterStorage::None {
-            return Ok(Some(Fill::Stateless));
-        }
-        within_window(charge, now)?;
-
-        let shard = self.table.shard(charge.key);
-        let id = SlotId::of(charge);
-        let mut search = shard.search(id, self.table.layout, &self.guard);
-        while let Some(slot) = search.find() {
-            let word = slot.word();
-            match word.state() {
-                WordState::Dead => break,
-                // The counter is in the next array.
-                WordState::Moved => search.follow(slot),
-                // A value on the move is still the current one: nobody charges it before it has
-                // arrived.
-                WordState::Live(payload) | WordState::Moving(payload)
-                    if !payload.is_wide() && !self.table.is_stale_word(slot, word, charge) =>
-                {
-                    return Ok(Some(charge.quota.fill_narrow(payload.value(), now)));
-                }
-                WordState::Live(_) | WordState::Moving(_) | WordState::Locked => return Ok(None),
-                WordState::Unpublished | WordState::Cancelled => {
-                    unreachable!("a search ends at slots that have a key")
-                }
-            }
-        }
-
-        // The key has no counter, so nothing is charged.
-        Ok(Some(charge.quota.fill_narrow(0, now)))
-    }
-
     /// Decides a check of one narrow counter. Inserts the counter if it is new, follows it if it
     /// moves, and waits while it is locked. Repeats the swap until no other thread changes the
     /// counter first.
@@ -616,87 +474,5 @@ fn fill_after_check(charge: &Charge, fill: Fill, fits: bool) -> Fill {
         charge.quota.saturated(fill, charge.cost)
     } else {
         fill
-    }
-}
-
-/// The reading of a charge that fits. Callers override the fields that differ.
-#[inline]
-pub(super) fn reading(charge: &Charge, fill: Fill) -> Reading {
-    let Charge { quota, cost, effect, on, .. } = *charge;
-    Reading { quota, fill, cost, fits: true, is_drained: false, effect, max_delay: on.max_delay() }
-}
-
-/// The reading of a charge before its counter was read. If the limit keeps no counter, it is final.
-#[inline]
-pub(super) fn first_reading(charge: &Charge) -> Reading {
-    let cost = needed(charge, charge.cost);
-    let is_stateless = charge.quota.storage() == CounterStorage::None;
-    let fits = !is_stateless || charge.quota.fits(Fill::Stateless, cost);
-    Reading { cost, fits, ..reading(charge, Fill::Stateless) }
-}
-
-fn decision(readings: &[Reading], now: Now) -> Decision {
-    let passes = readings.iter().all(Reading::passes);
-    let verdict = if passes { Verdict::Allow } else { Verdict::Deny };
-    Decision::plain(verdict, binding(verdict, readings), now)
-}
-
-/// The units that must be left for a check of this cost to pass. That is the cost, but at least one
-/// unit if reports charge the limit, and only one if it charges past use.
-#[inline]
-pub(super) fn needed(charge: &Charge, cost: u64) -> u64 {
-    match charge.on {
-        ChargeOn::Report => cost.max(1),
-        ChargeOn::PastUse => 1,
-        _ => cost,
-    }
-}
-
-/// The units that a check of this cost takes: none from a limit that is charged afterwards.
-#[inline]
-pub(super) fn taken(charge: &Charge, cost: u64) -> u64 {
-    if charge.on.is_afterwards() { 0 } else { cost }
-}
-
-/// The units that all charges on the counter of `target` need together. A charge without a counter
-/// counts alone. So does a link of a chain, until [`chain::choose`] knows which other links pay.
-pub(super) fn total_cost(charges: &[Charge], target: &Charge) -> Result<u64, Refusal> {
-    if target.quota.storage() == CounterStorage::None {
-        return Ok(needed(target, target.cost));
-    }
-
-    let id = SlotId::of(target);
-    let shares_counter = |charge: &&Charge| {
-        charge.quota.storage() != CounterStorage::None && SlotId::of(charge) == id
-    };
-
-    let mut cost = 0_u64;
-    for charge in charges.iter().filter(shares_counter) {
-        let are_links = charge.on.link().is_some() && target.on.link().is_some();
-        if charge.quota != target.quota || charge.effect != target.effect {
-            return Err(Refusal::UnlikeQuotas);
-        }
-        // Links on one counter may differ in their chain and rank.
-        if charge.on != target.on && !are_links {
-            return Err(Refusal::UnlikeQuotas);
-        }
-        cost = if are_links { target.cost } else { cost.saturating_add(charge.cost) };
-    }
-    Ok(needed(target, cost))
-}
-
-/// Refuses a check that has more than [`CHARGES_MAX`] charges.
-#[inline]
-pub(super) fn within_charges(charges: &[Charge]) -> Result<(), Refusal> {
-    let found = charges.len();
-    if found <= CHARGES_MAX { Ok(()) } else { Err(Refusal::TooManyCharges { found }) }
-}
-
-/// A calendar charge knows two windows. After them it must be resolved again.
-#[inline]
-pub(super) fn within_window(charge: &Charge, now: Now) -> Result<(), Refusal> {
-    match &charge.quota {
-        Quota::Calendar(calendar) if calendar.is_stale(now) => Err(Refusal::WindowPassed),
-        _ => Ok(()),
     }
 }

@@ -240,7 +240,8 @@ impl KeyCounts {
         self.limit(limit).remove();
     }
 
-    /// Limits that have no count of their own are counted with the inline ones.
+    /// Limits that have no count of their own are counted with the
+    /// [inline ones](crate::charge::LimitId::INLINE).
     fn limit(&self, limit: LimitId) -> &Count {
         self.limits.get(usize::from(limit.0)).unwrap_or(&self.limits[0])
     }

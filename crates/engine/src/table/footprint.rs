@@ -235,13 +235,19 @@ impl Table {
     }
 }
 
+/// What a charge adds to the table.
+#[derive(Default)]
+pub(crate) struct Addition {
+    pub(crate) bytes: Footprint,
+    pub(crate) is_new_counter: bool,
+}
+
 impl Pinned<'_> {
-    /// The bytes that it takes to add `units` to the charge's counter, and whether that counter is
-    /// new.
-    pub(crate) fn demand(&self, charge: &Charge, units: u64, now: Now) -> (Footprint, bool) {
+    /// What it takes to add `units` to the charge's counter.
+    pub(crate) fn demand(&self, charge: &Charge, units: u64, now: Now) -> Addition {
         let storage = charge.quota.storage();
         if storage == CounterStorage::None || units == 0 {
-            return (Footprint::default(), false);
+            return Addition::default();
         }
 
         let is_new = !self.has_counter(charge);
@@ -264,7 +270,7 @@ impl Pinned<'_> {
             (_, true) => Footprint::COUNTER,
             (_, false) => Footprint::default(),
         };
-        (bytes, is_new)
+        Addition { bytes, is_new_counter: is_new }
     }
 
     /// Whether the charge's counter has fewer permits than were charged for it in advance.

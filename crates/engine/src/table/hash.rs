@@ -88,8 +88,8 @@ impl Counter<'_> {
                 }
             }
             CounterState::Ring(ring) => {
-                let (weighted, units) = ring.live(now);
-                mixer.add(weighted).add(units);
+                let live = ring.live(now);
+                mixer.add(live.weighted).add(live.total);
             }
             CounterState::PermitStake(stake) => {
                 mixer.add(stake.serial).add(stake.units).add(stake.expires_at.as_nanos());

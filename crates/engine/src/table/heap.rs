@@ -9,7 +9,7 @@ use super::{Pinned, Table};
 /// The permits of one counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Heap {
-    /// The stake that expires first, or [`NO_RECORD`] if there is none.
+    /// The [stake](crate::permit::Permit) that expires first, or [`NO_RECORD`] if there is none.
     pub(super) top: RecordId,
     /// The units of all stakes.
     pub(super) used: u64,

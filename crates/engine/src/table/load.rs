@@ -115,7 +115,8 @@ impl<'t> Loader<'t> {
         })
     }
 
-    /// Loads a counter, or a stake of a permit. Returns `false` if it is in the table already.
+    /// Loads a counter, or a [stake](crate::permit::Permit) of a permit. Returns `false` if it is
+    /// in the table already.
     ///
     /// # Errors
     /// The counter is invalid. Do not use the table then.

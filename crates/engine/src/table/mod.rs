@@ -34,6 +34,7 @@
 //! | `array`, `probe`, `segment` | an array of slots, and how a key is found in it |
 //! | `shard`, `grow` | a shard's arrays, and how counters move to a larger one during checks |
 //! | `check`, `several`, `wide`, `all_locked`, `locked` | the ways to decide a check |
+//! | `charges`, `read` | what those ways have in common, and reading without a charge |
 //! | `convert` | buckets whose quota has changed |
 //! | `prefetch` | how counters get into the processor's cache before their checks |
 //! | `pool`, `cells`, `rings`, `stakes`, `heap` | the memory of wide counters |
@@ -44,6 +45,7 @@
 //! | `horizon` | how narrow buckets last longer than their bits can count |
 //! | `footprint` | the bytes that counters take, and that a charge would add |
 //! | `snapshot`, `before_images`, `load` | snapshots while checks go on, and loading them |
+//! | `disown` | how counters give up the number of a removed limit |
 //! | `set_clock` | a copy of the table for another wall time |
 //!
 //! [narrow]: crate::kinds#narrow-and-wide
@@ -59,6 +61,7 @@ mod all_locked;
 mod array;
 mod before_images;
 mod cells;
+mod charges;
 mod check;
 mod convert;
 mod count;
@@ -73,6 +76,7 @@ mod permits;
 mod pool;
 mod prefetch;
 mod probe;
+mod read;
 mod rings;
 mod segment;
 mod set_clock;
@@ -133,8 +137,8 @@ const SHARDS_MAX: usize = 256;
 /// How many counters a shard should have. The number of shards follows from it.
 const KEYS_PER_SHARD: u64 = 65_536;
 
-/// The most limits whose counters are counted and capped separately. All inline limits count as
-/// one.
+/// The most limits whose counters are counted and capped separately. All
+/// [inline limits](crate::charge::LimitId::INLINE) count as one.
 pub const LIMITS_MAX: usize = 4096;
 
 /// All counters of an instance.
@@ -172,7 +176,8 @@ struct ShardLayout {
 /// How much the table holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableUsage {
-    /// Counters that are not fresh, and stakes of permits, as of the last sweep.
+    /// Counters that are not fresh, and [stakes](crate::permit::Permit) of permits, as of the last
+    /// sweep.
     pub keys: u64,
     /// The most of them that the table takes.
     pub keys_max: u64,

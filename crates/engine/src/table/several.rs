@@ -28,7 +28,7 @@ use crate::time::Now;
 
 use super::Pinned;
 use super::array::Located;
-use super::check::{first_reading, needed, taken, within_window};
+use super::charges::{first_reading, needed, taken, within_window};
 use super::slot::{Payload, Slot, SlotId, SnapshotTag, Word};
 use super::stack_vec::StackVec;
 use super::wide::WideCounter;

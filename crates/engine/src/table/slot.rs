@@ -63,8 +63,8 @@ impl Payload {
         Self(value)
     }
 
-    /// The counter in the cell with this number, or the stake of a permit in the record with this
-    /// number.
+    /// The counter in the cell with this number, or the [stake](crate::permit::Permit) of a permit
+    /// in the record with this number.
     pub(super) const fn wide(number: u32) -> Self {
         Self(WIDE | number as u64)
     }

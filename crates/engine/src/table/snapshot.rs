@@ -126,10 +126,7 @@ impl Counter<'_> {
             (Cell(cell), Kind::Fixed) => Fixed::wide_is_fresh(cell, now),
             (Cell(cell), Kind::Calendar) => Calendar::wide_is_fresh(cell, now),
             (Cell(_), _) => false,
-            (Ring(ring), _) => {
-                let (_, units) = ring.live(now);
-                units == 0
-            }
+            (Ring(ring), _) => ring.live(now).total == 0,
             (PermitStake(stake), _) => stake.expires_at <= now.time,
         }
     }

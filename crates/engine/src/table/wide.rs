@@ -16,7 +16,7 @@ use crate::quota::{Align, Quota};
 use crate::time::Now;
 
 use super::Pinned;
-use super::check::{needed, reading, taken};
+use super::charges::{needed, reading, taken};
 use super::convert::PastQuota;
 use super::locked::{CounterChange, LockedCounter};
 use super::shard::Shard;

@@ -74,7 +74,8 @@ impl ApiMemory {
     }
 }
 
-/// The bytes of all series, summed up by API. It derives from the series, and is not stored.
+/// The bytes of all series, summed up by API. It derives from the [series](crate::totals::Series),
+/// and is not stored.
 #[derive(Clone, Debug, Default)]
 pub struct ApiSums {
     /// For each series of an API that still keeps totals, the index of that API in `used`.

@@ -136,7 +136,8 @@ pub struct SavedTotals {
     pub is_restored: bool,
     /// Since when each node that was out of contact may owe the log.
     pub away: BTreeMap<u64, u32>,
-    /// What is known about the arrears of each member, from data format 7 on.
+    /// What is known about the [arrears](crate::local) of each member, from data format 7
+    /// on.
     pub standings: BTreeMap<u64, Standing>,
     /// When each shareholder may have admitted units that it has not flushed.
     pub unflushed: BTreeMap<ShareholderId, Unflushed>,

@@ -21,7 +21,8 @@ pub enum Duty {
     Leaving,
     /// It owes nothing, admits nothing, and waits for its removal.
     Left,
-    /// Its run with this number has stopped in order, and owed nothing.
+    /// Its process has stopped in an orderly way, and owed nothing. The number tells that process
+    /// from later ones of the same node.
     Stopped(u64),
 }
 

@@ -100,7 +100,7 @@ impl Absences<'_> {
     /// that it cannot say what it owes. Returns false if the log has not taken the gap.
     pub async fn cover_removal(self, node: u64) -> bool {
         let totals = self.core.state.totals();
-        let lacks_standings = totals.is_in_use() && !totals.has_format_7();
+        let lacks_standings = totals.is_in_use() && !totals.tracks_standings();
         let is_member = |log: &&dyn Consensus| log.presence().contains_key(&node);
         let Some(log) = self.core.log().filter(|log| lacks_standings && is_member(log)) else {
             return true;

@@ -125,7 +125,9 @@ impl<'a> Arrears<'a> {
     /// For each limit with totals, when its totals would be wrong if this node were lost now.
     pub fn totals_at_risk(self) -> BTreeMap<LimitId, Span> {
         let mut at_risk = self.lock().at_risk(seconds_of(self.core.now().calendar()));
-        at_risk.retain(|limit, span| self.core.state.totals().has(Concerned::all(*limit), *span));
+        at_risk.retain(|limit, span| {
+            self.core.state.totals().may_record_gap(Concerned::all(*limit), *span)
+        });
         at_risk
     }
 

@@ -1,7 +1,9 @@
-//! Money has the first claim on memory: totals, grants and operators' changes are refused last.
+//! Keeps memory free for *money*: [totals](crate::totals), [grants](crate::credits::Grant) and
+//! operators' changes. They are refused last.
 //!
-//! Whatever callers can flood stops early enough to leave that claim free. That is memory for the
-//! totals to double, and for one more grant on each balance.
+//! Callers can *flood* the memory with counters, request ids and Redis keys, by making up keys. All
+//! of those stop early enough to leave the *claim* free: enough memory for the totals to double,
+//! and for one more grant on each balance.
 //!
 //! | use up to | there is memory for |
 //! | --- | --- |
@@ -32,14 +34,15 @@ const RECORDS_PERCENT: u64 = 50;
 const OVERRIDES_PERCENT: u64 = 1;
 
 /// Grants and identities come before reserves while they take at most this percentage together with
-/// the totals. Beyond that it is they who fill the memory, and no flood.
+/// the totals. Beyond that, they are themselves the reason why the memory is full.
 const MONEY_PERCENT: u64 = 70;
 
 /// The largest percentage that is kept free for grants.
 const GRANTS_CLAIM_PERCENT: u64 = 10;
 
-/// Customers who take this percentage all get counters and totals. New keys stop at 80 %, of which
-/// the reserves of limits may keep back 36 %, and those of totals 12.5 %.
+/// If all customers together need at most this percentage, each gets its counters and totals. New
+/// keys stop at 80 %, of which the reserves of limits may keep back 36 %, and those of totals 12.5
+/// %.
 const SURE_PERCENT: u64 = 30;
 
 /// What an operator adds to the state.
@@ -71,14 +74,15 @@ impl CustomerSize {
 }
 
 impl State {
-    /// Counts what must stay free for money. Call it when the kept limits have changed.
+    /// Counts what must stay free for money. Call it when the
+    /// [kept limits](crate::totals::KeptLimit) have changed.
     pub fn settle_claim(&self) {
         let budget = &self.budget;
         let allowance = Allowance { max: budget.max(), ..Allowance::default() };
         let head = self.totals.lock_head();
         let apis = head.memory_by_api(&allowance);
         let unused = apis.values().map(|memory| memory.reserve.saturating_sub(memory.used)).sum();
-        budget.kept_for_totals.store(unused, Ordering::Relaxed);
+        budget.unused_totals_reserves.store(unused, Ordering::Relaxed);
 
         let balances_max = self.credits.bytes() / (Balance::BYTES + Balance::GRANT_BYTES);
         let for_grants =
@@ -153,8 +157,8 @@ impl Headroom<'_> {
             && self.is_known(charge, charges)
     }
 
-    /// What a new total takes, if a charge needs one on a strict limit. A customer who has a total
-    /// in this window gets those of the whole chain.
+    /// What a new total takes, if a charge needs one on a strict limit (`billing/strict.rs`). A
+    /// customer who has a total in this window gets those of the whole chain.
     ///
     /// # Errors
     /// There is no memory for it.
@@ -183,7 +187,7 @@ impl Headroom<'_> {
         let needed = if is_report || self.is_known(charge, charges) {
             TotalsHeadroom::Known
         } else {
-            // The commands on their way may be those of strangers too.
+            // Commands that were admitted, and are not applied yet, may be those of strangers too.
             memory.used += self.added.heap;
             TotalsHeadroom::Any
         };

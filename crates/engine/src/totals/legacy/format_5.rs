@@ -2,8 +2,8 @@
 //! is upgraded, and so does the replay of its log until then. Nothing here may change, or replicas
 //! of the two versions would differ.
 //!
-//! In place of gaps, 0.3.0 marks a span of time. All totals of the limit may be wrong in every
-//! window that the span touches.
+//! In place of [gaps](crate::totals::Gap), 0.3.0 marks a span of time. All totals of the limit may
+//! be wrong in every window that the span touches.
 //!
 //! [totals]: crate::totals::Total
 

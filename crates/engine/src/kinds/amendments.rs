@@ -1,0 +1,125 @@
+//! The arithmetic of changes that are never denied: [amendments](Amend), refunds and
+//! [overruns](super#debt).
+
+use crate::amend::{Amend, PastCharge};
+use crate::time::{Nanos, Now, SECOND, Timestamp, UtcTime, WindowTime};
+
+use super::quota::{Align, Quota};
+use super::{DEBT_FACTOR, Fill, USED_MAX};
+
+impl Quota {
+    /// The fill after an amendment, which is never refused. Debt grows to at most one further
+    /// quota, and giving back stops when the counter is fresh. `cost` is that of the charge.
+    /// `skipped` is as in [`Quota::refunded`].
+    pub(crate) fn amended(
+        &self,
+        fill: Fill,
+        amend: Amend,
+        cost: u64,
+        skipped: Nanos,
+        now: Now,
+    ) -> Fill {
+        let limit = self.limit();
+        let deepest = limit.saturating_mul(DEBT_FACTOR);
+        match (self, fill, amend) {
+            (_, _, Amend::AddCost) => self.amended(fill, Amend::Add(cost), cost, skipped, now),
+            (_, _, Amend::Late(at)) => {
+                let window = self.window_at(at);
+                let is_current = window.is_some() && window == self.window_at(now.into());
+                if is_current { self.overrun(fill, cost) } else { fill }
+            }
+            (
+                Self::Calendar(_),
+                Fill::Window { opened, .. },
+                Amend::Refund { units, charged_on: Some(second), .. },
+            ) => {
+                let counted = if opened <= second.get().into() { units } else { 0 };
+                self.map_used(fill, |used| used.saturating_sub(counted))
+            }
+            (_, _, Amend::Refund { units, charged_at: at, .. }) => {
+                self.refunded(fill, units, PastCharge { units, at, window: None }, skipped, now)
+            }
+            (Self::Bucket(bucket), Fill::Bucket { backlog }, Amend::Add(units)) => {
+                Fill::Bucket { backlog: bucket.with_debt(backlog, units) }
+            }
+            (Self::Bucket(bucket), Fill::Bucket { backlog }, Amend::GiveBack(units)) => {
+                Fill::Bucket { backlog: backlog.saturating_sub(bucket.ticks(units)) }
+            }
+            (Self::Bucket(bucket), Fill::Bucket { .. }, Amend::Set(units)) => {
+                Fill::Bucket { backlog: bucket.ticks(units.min(limit)) }
+            }
+            (_, _, Amend::Add(units)) => {
+                self.map_used(fill, |used| used.max(used.saturating_add(units).min(deepest)))
+            }
+            (_, _, Amend::GiveBack(units)) => {
+                self.map_used(fill, |used| used.saturating_sub(units))
+            }
+            // A level is set to what is really used, even if that is too much.
+            (Self::Level(_), Fill::Level { .. }, Amend::Set(units)) => Fill::Level { used: units },
+            (_, _, Amend::Set(units)) => self.map_used(fill, |_| units.min(limit)),
+        }
+    }
+
+    /// When the window that contains `at` opens. `None`: the windows follow neither the calendar
+    /// nor the clock.
+    pub(crate) fn window_at(&self, at: WindowTime) -> Option<UtcTime> {
+        match self {
+            Self::Fixed(fixed) if fixed.align() == Align::Clock => {
+                let nanos = at.aligned.as_nanos();
+                Some(UtcTime::from_nanos(nanos - nanos % fixed.window().get()))
+            }
+            Self::Calendar(calendar) => {
+                let now = Now::new(Timestamp::default(), at.calendar);
+                // A charge knows two windows. What lies beyond them is in neither.
+                Some(if calendar.is_stale(now) { at.calendar } else { calendar.opening(now) })
+            }
+            _ => None,
+        }
+    }
+
+    /// The fill after units were used that nobody had reserved. All of them are charged.
+    pub(crate) fn overrun(&self, fill: Fill, units: u64) -> Fill {
+        match (self, fill) {
+            (Self::Bucket(bucket), Fill::Bucket { backlog }) => {
+                Fill::Bucket { backlog: bucket.overrun(backlog, units) }
+            }
+            _ => self.map_used(fill, |used| used.max(used.saturating_add(units).min(USED_MAX))),
+        }
+    }
+
+    /// The fill after a refund of up to `units` of an earlier charge. Only units that still count
+    /// come back. Other requests may have taken the units that no longer count.
+    ///
+    /// If the charge does not know its window, `skipped` is how far wall time has skipped since.
+    pub(crate) fn refunded(
+        &self,
+        fill: Fill,
+        units: u64,
+        past: PastCharge,
+        skipped: Nanos,
+        now: Now,
+    ) -> Fill {
+        let age = now.time.since(past.at);
+        // The earliest wall time at which the charge can have been made.
+        let earliest =
+            |now: u64| now.saturating_sub(age.on_wall_max().get()).saturating_sub(skipped.get());
+
+        let still_counts = match (self, fill, past.window) {
+            (Self::Bucket(bucket), Fill::Bucket { backlog }, _) => {
+                let refund = bucket.ticks(units).min(bucket.not_refilled(past.units, age));
+                return Fill::Bucket { backlog: backlog.saturating_sub(refund) };
+            }
+            (_, Fill::Window { opened, .. }, Some(window)) => opened == window,
+            (Self::Fixed(fixed), Fill::Window { opened, .. }, None) => match fixed.align() {
+                Align::First => opened <= past.at.as_nanos(),
+                Align::Clock => opened <= earliest(now.aligned().as_nanos()) / fixed.window().get(),
+            },
+            (_, Fill::Window { opened, .. }, None) => {
+                opened <= earliest(now.calendar().as_nanos()) / SECOND
+            }
+            _ => true,
+        };
+
+        if still_counts { self.map_used(fill, |used| used.saturating_sub(units)) } else { fill }
+    }
+}

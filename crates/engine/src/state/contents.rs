@@ -1,0 +1,183 @@
+//! Copies or replaces the state as a whole: for a snapshot, from a snapshot, or when the clock is
+//! set.
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use crate::credits::{Credits, SavedCredits};
+use crate::holds::SavedHolds;
+use crate::memory::Registry;
+use crate::reservation::{Reservations, SavedReservations};
+use crate::session::{SavedSession, SavedTextIds, Sessions};
+use crate::store::Store;
+use crate::table::{PreparedSnapshot, Snapshot, Table};
+use crate::time::{Now, UtcTime};
+use crate::totals::SavedTotals;
+
+use super::skips::Skips;
+use super::{State, lock};
+
+/// What a snapshot has of the state, besides the counters.
+pub struct Saved {
+    /// The number of the next permit.
+    pub next_permit: u64,
+    /// How many sessions were ever opened.
+    pub sessions_opened: u64,
+    /// The sessions that still exist.
+    pub sessions: Vec<SavedSession>,
+    /// The request ids that callers have chosen.
+    pub text_ids: SavedTextIds,
+    /// The reservations that are still kept.
+    pub reservations: SavedReservations,
+    /// The prepaid balances.
+    pub credits: SavedCredits,
+    /// What the reservations hold of [split chains](crate::payment) and balances.
+    pub holds: SavedHolds,
+    /// The keys of Redis clients.
+    pub store: Store,
+    /// The nodes that answer from memory.
+    pub registry: Registry,
+    /// When wall time has skipped.
+    pub skips: Skips,
+    /// What the limits that keep totals were charged.
+    pub totals: SavedTotals,
+}
+
+/// The state of one instant. The counters are read later, while decisions go on: the table keeps
+/// the old value of each one that changes first. To abandon the snapshot, drop this.
+pub struct Capture {
+    /// The counters, which are read while the table goes on.
+    pub counters: Snapshot<Arc<Table>>,
+    /// Everything but the counters.
+    pub saved: Saved,
+}
+
+/// What [`State::restore`] puts in force.
+pub struct Contents {
+    /// The counters, in a table that no thread uses yet.
+    pub table: Table,
+    /// Everything but the counters.
+    pub saved: Saved,
+}
+
+impl State {
+    /// Captures the state of this instant. Returns `None` if another snapshot is being written.
+    ///
+    /// It first waits for the threads in the table, so the caller must not be in the table, nor
+    /// hold a lock that a thread in the table may wait for. It can take those locks in
+    /// `just_before`, whose result is returned with the capture.
+    pub fn capture<T>(&self, just_before: impl FnOnce() -> T) -> Option<(Capture, T)> {
+        let table = self.table.load_full();
+        let changes_max = self.budget.before_images_max(&table);
+        let prepared = PreparedSnapshot::take(table)?;
+        let before = just_before();
+
+        // With these locks, a snapshot has both the charge of a request and the record of it, or
+        // neither.
+        let registry = self.registry();
+        let sessions = lock(&self.sessions);
+        let reservations = lock(&self.reservations);
+        let locked_credits = lock(&self.credits);
+        let (holds, _locked_customers) = self.books.holds.lock_all();
+        let credits = locked_credits.balances();
+
+        let counters = prepared.begin(changes_max);
+        let next_permit = counters.next_permit();
+        let store = lock(&self.store).clone();
+        let text_ids = sessions.text_ids.saved();
+        let (sessions_opened, sessions) = sessions.saved();
+        let reservations = reservations.saved();
+        let registry = registry.clone();
+        let skips = self.skips().clone();
+        let totals = self.totals.saved();
+
+        let saved = Saved {
+            next_permit,
+            sessions_opened,
+            sessions,
+            text_ids,
+            reservations,
+            credits,
+            holds,
+            store,
+            registry,
+            skips,
+            totals,
+        };
+        Some((Capture { counters, saved }, before))
+    }
+
+    /// Empty contents, into which a snapshot is loaded.
+    pub fn empty(&self) -> Contents {
+        let saved = Saved {
+            next_permit: 0,
+            sessions_opened: 0,
+            sessions: Vec::new(),
+            text_ids: SavedTextIds::default(),
+            reservations: SavedReservations::default(),
+            credits: SavedCredits::default(),
+            holds: SavedHolds::default(),
+            store: Store::new(&self.seed),
+            registry: Registry::default(),
+            skips: Skips::default(),
+            totals: SavedTotals::default(),
+        };
+        Contents { table: Table::new(self.table().usage().keys_max, &self.seed), saved }
+    }
+
+    /// Replaces the whole state. The table's caps stay.
+    pub fn restore(&self, Contents { table, saved }: Contents) {
+        let Saved {
+            next_permit,
+            sessions_opened,
+            sessions,
+            text_ids,
+            reservations,
+            credits,
+            holds,
+            store,
+            registry,
+            skips,
+            totals,
+        } = saved;
+
+        *lock(&self.skips) = skips;
+        self.totals.restore(totals);
+        table.number_permits_from(next_permit);
+        self.shareholders.change(|current| {
+            self.replace_table(table);
+            *current = registry;
+        });
+
+        let mut restored = Sessions::new(&self.seed);
+        restored.restore(sessions_opened, sessions);
+        restored.text_ids = text_ids.into();
+        let reservations = Reservations::restored(&self.seed, reservations);
+        let credits = Credits::new(&self.seed, credits);
+
+        // The old contents are freed at the end, without the locks.
+        let _sessions = core::mem::replace(&mut *lock(&self.sessions), restored);
+        let _reservations = lock(&self.reservations).replace(reservations);
+        let _credits = lock(&self.credits).replace(credits);
+        self.books.holds.restore(holds);
+        let _store = core::mem::replace(&mut *lock(&self.store), store);
+    }
+
+    /// The slow part of setting the clock: a copy of the table for the wall time `to`. Returns
+    /// `None` while a snapshot is written.
+    pub fn table_for_clock(&self, now: Now, to: UtcTime) -> Option<Table> {
+        self.table.load_full().with_clock_set(now, to, self.empty().table)
+    }
+
+    /// Goes on with the table of [`State::table_for_clock`]. No command may be applied in between.
+    pub fn set_clock(&self, table: Table) {
+        lock(&self.skips).note_clock_set();
+        self.shareholders.change(|_| self.replace_table(table));
+        lock(&self.reservations).note_clock_set();
+    }
+
+    fn replace_table(&self, table: Table) {
+        table.copy_settings(&self.table());
+        self.table.store(Arc::new(table));
+    }
+}
