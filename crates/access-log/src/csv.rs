@@ -18,7 +18,7 @@ pub(super) struct CsvSplitter {
     bytes: usize,
     cells: usize,
     /// The lines of a row that has not ended.
-    pub(super) open_lines: u64,
+    pub(super) unfinished_row_lines: u64,
 }
 
 impl CsvSplitter {
@@ -27,12 +27,19 @@ impl CsvSplitter {
         let separator = SEPARATORS.into_iter().max_by_key(|byte| count_unquoted(header, *byte));
         let separator = separator.unwrap_or(b',');
         let reader = ReaderBuilder::new().delimiter(separator).build();
-        Self { reader, text: Vec::new(), ends: Vec::new(), bytes: 0, cells: 0, open_lines: 0 }
+        Self {
+            reader,
+            text: Vec::new(),
+            ends: Vec::new(),
+            bytes: 0,
+            cells: 0,
+            unfinished_row_lines: 0,
+        }
     }
 
     /// Adds a line that is not empty, unless a quote is open. Returns the cells if it ends a row.
     pub(super) fn add(&mut self, line: &[u8]) -> Option<impl ExactSizeIterator<Item = &[u8]>> {
-        if self.open_lines == 0 {
+        if self.unfinished_row_lines == 0 {
             self.bytes = 0;
             self.cells = 0;
         }
@@ -56,10 +63,10 @@ impl CsvSplitter {
         }
 
         if !has_ended {
-            self.open_lines += 1;
+            self.unfinished_row_lines += 1;
             return None;
         }
-        self.open_lines = 0;
+        self.unfinished_row_lines = 0;
         Some((0..self.cells).map(|index| self.cell(index)))
     }
 
@@ -71,7 +78,7 @@ impl CsvSplitter {
     /// Forgets a row that has not ended.
     pub(super) fn reset(&mut self) {
         self.reader.reset();
-        self.open_lines = 0;
+        self.unfinished_row_lines = 0;
     }
 }
 

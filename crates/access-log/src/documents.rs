@@ -42,7 +42,9 @@ pub(super) fn is_divided_by_brackets(text: &[u8]) -> bool {
     if let Some(elements) = text.strip_prefix(b"[") {
         return matches!(elements.trim_ascii(), [b'{', ..] | b"]");
     }
-    if envelope_head(text).is_some_and(|head| text[head..].trim_ascii_start().starts_with(b"{")) {
+    if envelope_prefix_bytes(text)
+        .is_some_and(|bytes| text[bytes..].trim_ascii_start().starts_with(b"{"))
+    {
         return true;
     }
 
@@ -70,7 +72,7 @@ impl JsonPosition {
         let (bytes, next) = match (*self, *text.first()?) {
             _ if separators > 0 => (separators, *self),
             (Self::Outside, b'[') => (1, Self::InArray),
-            (Self::Outside, b'{') if let Some(bytes) = envelope_head(text) => {
+            (Self::Outside, b'{') if let Some(bytes) = envelope_prefix_bytes(text) => {
                 (bytes, Self::InEnvelope)
             }
             (Self::InArray, b']') => (1, Self::Outside),
@@ -89,7 +91,7 @@ impl JsonPosition {
 }
 
 /// The length of `{"records": [`, if the text begins like that.
-fn envelope_head(text: &[u8]) -> Option<usize> {
+fn envelope_prefix_bytes(text: &[u8]) -> Option<usize> {
     let rest = text.strip_prefix(b"{")?.trim_ascii_start();
     let rest = ENVELOPE_FIELDS.iter().find_map(|name| rest.strip_prefix(name.as_bytes()))?;
     let rest = rest.trim_ascii_start().strip_prefix(b":")?;

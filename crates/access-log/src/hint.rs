@@ -85,12 +85,22 @@ pub(super) fn flag(line: &[u8], first_line: &[u8]) -> Option<Hint> {
     format_flag(&lossy(line))
 }
 
+/// How good a [`Hint`] is. The fields are compared in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct HintRank {
+    values_besides_status: usize,
+    lacks_status: bool,
+}
+
 impl Hint {
     /// The hint with the higher rank is the better. A size may look like a status, so a status is
     /// only believed if all lines have it.
-    pub(super) fn rank(&self) -> (usize, bool) {
+    pub(super) fn rank(&self) -> HintRank {
         let has_status = self.finds.contains(&"status");
-        (self.finds.len() - usize::from(has_status), !has_status)
+        HintRank {
+            values_besides_status: self.finds.len() - usize::from(has_status),
+            lacks_status: !has_status,
+        }
     }
 }
 

@@ -8,13 +8,14 @@ use encoding_rs_io::DecodeReaderBytesBuilder;
 
 use super::documents::{self, JsonPosition, Piece};
 use super::error::{LINE_BYTES_MAX, ReadError};
-use super::packing::{Allowance, peek, unpack};
+use super::packing::{SizeLimit, peek, unpack};
 
 /// How much is read at a time.
 const CHUNK_BYTES: usize = 128 << 10;
 
-/// A shorter line uses so much of the allowance all the same, because each line takes time.
-const LINE_COST_MIN: usize = 32;
+/// Each line counts as at least so many bytes against the [`SizeLimit`], because even an empty line
+/// takes time.
+const COUNTED_BYTES_MIN: usize = 32;
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
@@ -42,14 +43,14 @@ pub(super) struct Lines<'r> {
     number: u64,
     /// `None` if line ends divide the file.
     json_position: Option<JsonPosition>,
-    allowance: Allowance,
-    /// How much of the allowance the lines so far have used.
-    cost: u64,
+    size_limit: SizeLimit,
+    /// The bytes that the lines so far count against `size_limit`.
+    counted_bytes: u64,
 }
 
 impl<'r> Lines<'r> {
     pub(super) fn new(file: impl Read + 'r) -> Result<Self, ReadError> {
-        let (content, allowance) = unpack(file)?;
+        let (content, size_limit) = unpack(file)?;
         let (first_bytes, content) = peek(content)?;
 
         // Without a mark, the zeros in two characters of ASCII give UTF-16 away.
@@ -68,8 +69,8 @@ impl<'r> Lines<'r> {
             is_drained: false,
             number: 1,
             json_position: None,
-            allowance,
-            cost: 0,
+            size_limit,
+            counted_bytes: 0,
         };
         lines.read_chunk()?;
         lines.json_position =
@@ -78,7 +79,7 @@ impl<'r> Lines<'r> {
     }
 
     /// The number of the current line, if a JSON array is open there.
-    pub(super) fn open_array(&self) -> Option<u64> {
+    pub(super) fn line_in_unclosed_array(&self) -> Option<u64> {
         self.json_position.as_ref().is_some_and(JsonPosition::is_in_array).then_some(self.number)
     }
 
@@ -115,8 +116,8 @@ impl<'r> Lines<'r> {
             let start = self.position;
             self.number += piece.line_ends;
             self.position += piece.bytes;
-            self.cost += piece.bytes.max(LINE_COST_MIN) as u64;
-            self.allowance.check(self.cost)?;
+            self.counted_bytes += piece.bytes.max(COUNTED_BYTES_MIN) as u64;
+            self.size_limit.check(self.counted_bytes)?;
 
             if let Some(record_bytes) = piece.record_bytes {
                 return Ok(Some((number, start..start + record_bytes)));

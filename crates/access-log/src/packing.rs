@@ -16,7 +16,7 @@ use super::error::ReadError;
 /// How often a file may be packed. A delivery stream may pack what its source has packed already.
 pub(super) const LAYERS_MAX: usize = 2;
 
-/// So many bytes may come of a file of any size.
+/// Even the smallest file may unpack to so many bytes.
 const FREE_BYTES: u64 = 64 << 20;
 
 /// The most memory that a packer may ask for. `xz -9` and `zstd --long` stay within it.
@@ -31,9 +31,10 @@ enum Packer {
     Xz,
 }
 
-/// How much text a file may give for the bytes that were read of it.
+/// The most bytes that a file may unpack to: [`FREE_BYTES`], plus `ratio_max` for each packed byte
+/// that was read so far.
 #[derive(Clone)]
-pub(super) struct Allowance {
+pub(super) struct SizeLimit {
     file_bytes: Rc<Cell<u64>>,
     ratio_max: u64,
 }
@@ -41,19 +42,19 @@ pub(super) struct Allowance {
 /// The content of a file, and how much of it there may be.
 pub(super) fn unpack<'r>(
     file: impl Read + 'r,
-) -> Result<(Box<dyn Read + 'r>, Allowance), ReadError> {
+) -> Result<(Box<dyn Read + 'r>, SizeLimit), ReadError> {
     let file_bytes = Rc::default();
     let mut content: Box<dyn Read> = Box::new(Counted { file, bytes: Rc::clone(&file_bytes) });
-    let mut allowance = Allowance { file_bytes, ratio_max: Packer::Gzip.ratio_max() };
+    let mut size_limit = SizeLimit { file_bytes, ratio_max: Packer::Gzip.ratio_max() };
 
     for _ in 0..=LAYERS_MAX {
         let (first_bytes, whole) = peek(content)?;
         let Some(packer) = Packer::recognize(&first_bytes)? else {
-            return Ok((whole, allowance));
+            return Ok((whole, size_limit));
         };
-        allowance.ratio_max = allowance.ratio_max.max(packer.ratio_max());
+        size_limit.ratio_max = size_limit.ratio_max.max(packer.ratio_max());
         let unpacked = packer.decoder(BufReader::new(whole));
-        content = Box::new(Limited { unpacked, bytes: 0, allowance: allowance.clone() });
+        content = Box::new(Limited { unpacked, bytes: 0, size_limit: size_limit.clone() });
     }
     Err(ReadError::Layers)
 }
@@ -101,7 +102,7 @@ impl Packer {
     }
 }
 
-impl Allowance {
+impl SizeLimit {
     /// Fails if so many bytes are more than the file may have given so far.
     pub(super) fn check(&self, bytes: u64) -> Result<(), ReadError> {
         if bytes > FREE_BYTES + self.ratio_max * self.file_bytes.get() {
@@ -125,11 +126,11 @@ impl<R: Read> Read for Counted<R> {
     }
 }
 
-/// Keeps what a decoder gives within the file's allowance.
+/// Keeps what a decoder gives within the file's [`SizeLimit`].
 struct Limited<R> {
     unpacked: R,
     bytes: u64,
-    allowance: Allowance,
+    size_limit: SizeLimit,
 }
 
 impl<R: Read> Read for Limited<R> {
@@ -139,7 +140,7 @@ impl<R: Read> Read for Limited<R> {
             other => io::Error::other(other),
         })?;
         self.bytes += count as u64;
-        self.allowance.check(self.bytes).map_err(io::Error::other)?;
+        self.size_limit.check(self.bytes).map_err(io::Error::other)?;
         Ok(count)
     }
 }

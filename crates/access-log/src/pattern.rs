@@ -29,7 +29,8 @@ struct Variable {
 enum End {
     /// At the text that follows, after so many spaces of its own.
     Text { own_spaces: usize },
-    /// At the last colon of a word, because an address has some too.
+    /// At the last colon of a word, as in `$remote_addr:$remote_port`. An IPv6 address has colons
+    /// of its own.
     Port,
     /// Where a path begins.
     Path,
@@ -39,7 +40,7 @@ enum End {
     Word,
     /// At the end of the line, whatever it has.
     Rest,
-    /// At a run of spaces of any length. A format says so with two spaces.
+    /// At any number of spaces. A format says so with two spaces.
     Padding,
 }
 

@@ -172,11 +172,11 @@ impl<'r> FileReader<'r> {
         while let Some(line) = self.wrappers.as_mut().and_then(Wrappers::pop_unfinished) {
             self.read_line(line.number, &line.text)?;
         }
-        let open_lines = self.recognizer.open_lines();
-        if open_lines > 0 {
-            self.add_open_row(open_lines)?;
+        let unfinished_row_lines = self.recognizer.unfinished_row_lines();
+        if unfinished_row_lines > 0 {
+            self.add_unfinished_row(unfinished_row_lines)?;
         }
-        match lines.open_array() {
+        match lines.line_in_unclosed_array() {
             Some(number) => self.add_unreadable(number, b"", LineError::Array, 1),
             None => Ok(()),
         }
@@ -194,7 +194,7 @@ impl<'r> FileReader<'r> {
             Ok(None) => Ok(()),
             Ok(Some(reading)) => self.add_request(number, &line, &reading),
             Err(error @ LineError::DayFirst) => Err(ReadError::Line(number, error)),
-            Err(LineError::Quote) => self.add_open_row(ROW_LINES_MAX),
+            Err(LineError::Quote) => self.add_unfinished_row(ROW_LINES_MAX),
             Err(error) => self.add_unreadable(number, &line, error, 1),
         }
     }
@@ -239,7 +239,7 @@ impl<'r> FileReader<'r> {
     }
 
     /// Counts the last lines, which began a row of CSV with a quote that is not closed.
-    fn add_open_row(&mut self, count: u64) -> Result<(), ReadError> {
+    fn add_unfinished_row(&mut self, count: u64) -> Result<(), ReadError> {
         let number = (self.last_number + 1).saturating_sub(count);
         self.add_unreadable(number, b"", LineError::Quote, count)
     }

@@ -152,14 +152,14 @@ impl<'n> Recognizer<'n> {
     }
 
     /// The lines of a row of CSV that has not ended.
-    pub(super) fn open_lines(&self) -> u64 {
-        self.table.as_ref().map_or(0, Table::open_lines)
+    pub(super) fn unfinished_row_lines(&self) -> u64 {
+        self.table.as_ref().map_or(0, Table::unfinished_row_lines)
     }
 
     /// Reads the next line. Returns `None` for a blank line, a comment, a header, or a part of a
     /// row.
     pub(super) fn read(&mut self, line: &[u8]) -> Result<Option<Reading>, LineError> {
-        if self.open_lines() > 0 {
+        if self.unfinished_row_lines() > 0 {
             return self.read_row(line);
         }
 

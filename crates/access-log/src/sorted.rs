@@ -1,5 +1,8 @@
-//! Sorts requests by their start, in bounded memory. What does not fit goes to a temporary file in
-//! sorted runs, which are merged when they are read. Requests with the same start keep their order.
+//! Sorts requests by the time at which they began, in bounded memory. Requests with the same start
+//! keep their order.
+//!
+//! A *run* is a batch of requests that was sorted in memory. If there are several, they go to a
+//! temporary file, and are merged when they are read.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -23,9 +26,15 @@ const BUFFER_BYTES: usize = 16 << 10;
 pub(super) struct Sorter {
     run_bytes: usize,
     records: Vec<u8>,
-    /// The start of each record, and where it lies.
-    index: Vec<(u64, Range<u32>)>,
+    index: Vec<RecordPlace>,
     sorted: Sorted,
+}
+
+/// Where a request lies in [`Sorter::records`].
+struct RecordPlace {
+    /// When the request began.
+    start: u64,
+    span: Range<u32>,
 }
 
 /// Requests in the order of their starts.
@@ -53,7 +62,7 @@ impl Sorter {
         let offset = self.records.len();
         entry.encode(values, &mut self.records);
         let end = self.records.len();
-        self.index.push((entry.start, offset as u32..end as u32));
+        self.index.push(RecordPlace { start: entry.start, span: offset as u32..end as u32 });
 
         if end >= self.run_bytes {
             self.spill()?;
@@ -62,8 +71,8 @@ impl Sorter {
     }
 
     fn write_run(&mut self, out: &mut impl Write) -> io::Result<()> {
-        self.index.sort_by_key(|(start, _)| *start);
-        for (_, span) in self.index.drain(..) {
+        self.index.sort_by_key(|place| place.start);
+        for RecordPlace { span, .. } in self.index.drain(..) {
             out.write_all(&self.records[span.start as usize..span.end as usize])?;
         }
         self.records.clear();
@@ -138,7 +147,7 @@ impl<'s> Run<'s> {
 
 /// The next request of a run. Of two with the same start, that of the earlier run comes first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct RunHead {
+struct NextOfRun {
     start: u64,
     run: usize,
 }
@@ -146,7 +155,7 @@ struct RunHead {
 /// Gives the requests one by one.
 pub struct Entries<'s> {
     runs: Vec<Run<'s>>,
-    next: BinaryHeap<Reverse<RunHead>>,
+    next: BinaryHeap<Reverse<NextOfRun>>,
     /// Whether the first of `next` was returned already.
     is_taken: bool,
 }
@@ -168,7 +177,7 @@ impl Sorted {
         let mut next = BinaryHeap::new();
         for (index, run) in runs.iter_mut().enumerate() {
             if let Some(start) = run.advance()? {
-                next.push(Reverse(RunHead { start, run: index }));
+                next.push(Reverse(NextOfRun { start, run: index }));
             }
         }
         Ok(Entries { runs, next, is_taken: false })
@@ -184,9 +193,9 @@ impl Entries<'_> {
         if self.is_taken
             && let Some(mut first) = self.next.peek_mut()
         {
-            let Reverse(head) = &mut *first;
-            match self.runs[head.run].advance()? {
-                Some(start) => head.start = start,
+            let Reverse(earliest) = &mut *first;
+            match self.runs[earliest.run].advance()? {
+                Some(start) => earliest.start = start,
                 None => {
                     PeekMut::pop(first);
                 }
@@ -194,7 +203,7 @@ impl Entries<'_> {
         }
         self.is_taken = true;
 
-        let Some(Reverse(head)) = self.next.peek() else { return Ok(None) };
-        Ok(Entry::decode(&self.runs[head.run].record))
+        let Some(Reverse(earliest)) = self.next.peek() else { return Ok(None) };
+        Ok(Entry::decode(&self.runs[earliest.run].record))
     }
 }

@@ -40,7 +40,7 @@ pub struct Survey {
     pub unreadable: u64,
     /// How many of those are [harmless](LineError::is_harmless).
     pub harmless: u64,
-    /// The first of those. Harmless ones give way to the others.
+    /// The first few unreadable lines. If there are too many, harmless ones are dropped first.
     pub first_unreadable: Vec<Unreadable>,
     /// One for each file, in the order in which they were read.
     pub files: Vec<FileSurvey>,
@@ -70,11 +70,11 @@ pub struct Survey {
     pub crowded_addresses: Oddity,
     /// Addresses that directly follow another one.
     pub second_addresses: Oddity,
-    /// Values in the place of the status that are none.
+    /// Values that stand in the place of the status, but are not an HTTP status.
     pub odd_statuses: Oddity,
-    /// Times before the first web server.
+    /// Times that are too early to be true, because there were no web servers yet.
     pub early_times: Oddity,
-    /// Values from 1 in a field `duration`, which have no unit and were taken for seconds.
+    /// Values of 1 or more in a field `duration`, which have no unit and were taken for seconds.
     pub long_durations: Oddity,
     /// The requests that may have come through a proxy.
     pub proxied: Proxied,
@@ -110,8 +110,9 @@ pub struct FoundFormat {
     pub requests: u64,
     /// How many words stand before the first of them.
     pub prefix_words: usize,
-    /// For the time, the address, the forwarded header, the method and the path: what `--field`
-    /// calls it, and the field in the first line that has it.
+    /// Where the time, the address, the forwarded header, the method and the path were found. Each
+    /// pair has the name that `--field` uses and the name in the log, such as `ip` and
+    /// `remote_addr`. The latter comes from the first line that has the value.
     pub fields: [(&'static str, Option<String>); 5],
 }
 

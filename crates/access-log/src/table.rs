@@ -72,17 +72,17 @@ impl Table {
         self.meanings.iter().filter(|meaning| !meaning.columns.is_empty()).count()
     }
 
-    /// The lines of a row in which a quote is still open.
-    pub(super) fn open_lines(&self) -> u64 {
-        self.csv.as_ref().map_or(0, |csv| csv.open_lines)
+    /// How many lines were read of a row whose closing quote has not come yet.
+    pub(super) fn unfinished_row_lines(&self) -> u64 {
+        self.csv.as_ref().map_or(0, |csv| csv.unfinished_row_lines)
     }
 
-    /// Replaces `fields` with those of a row. [`LineError::Quote`] is for the last
-    /// [`ROW_LINES_MAX`] lines.
+    /// Replaces `fields` with those of a row. If a quote is not closed within [`ROW_LINES_MAX`]
+    /// lines, one [`LineError::Quote`] stands for all those lines.
     pub(super) fn read(&mut self, line: &[u8], fields: &mut Fields) -> Result<Row, LineError> {
         let line = match cut(line, self.prefix_words) {
             Some(cut) => cut.rest,
-            None if self.open_lines() > 0 => b"",
+            None if self.unfinished_row_lines() > 0 => b"",
             None => return Err(LineError::Cells),
         };
 
@@ -127,7 +127,7 @@ fn read_csv(
         }
     }
 
-    if csv.open_lines == ROW_LINES_MAX {
+    if csv.unfinished_row_lines == ROW_LINES_MAX {
         csv.reset();
         return Err(LineError::Quote);
     }

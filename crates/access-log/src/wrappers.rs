@@ -53,12 +53,21 @@ struct Content {
     is_last_part: bool,
 }
 
+/// What the parts of one line have in common.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct StreamKey {
+    /// How many other wrappers are around the one that has split the line.
+    depth: usize,
+    /// See [`Content::stream`].
+    stream: Vec<u8>,
+}
+
 /// Unwraps the lines of one file.
 pub(super) struct Wrappers {
     /// Docker marks the last part of a line with its line end. Some collectors remove all of those.
     has_line_ends: bool,
-    /// By depth and stream: the number of a line's first part, and its text so far.
-    unfinished: BTreeMap<(usize, Vec<u8>), NumberedLine>,
+    /// The line that each stream has begun: the number of its first part, and its text so far.
+    unfinished: BTreeMap<StreamKey, NumberedLine>,
     /// The names of the wrappers that were found.
     pub(super) found: Vec<&'static str>,
     /// Finds the `stdout` or `stderr` in a line of a container runtime.
@@ -141,14 +150,14 @@ impl Wrappers {
         depth: usize,
         content: Content,
     ) -> Result<Option<Vec<u8>>, ReadError> {
-        let key = (depth, content.stream);
+        let key = StreamKey { depth, stream: content.stream };
         let mut line =
             self.unfinished.remove(&key).unwrap_or(NumberedLine { number, text: Vec::new() });
         line.text.extend_from_slice(&content.text);
 
         let waiting = self.unfinished.iter();
         let waiting_bytes: usize =
-            waiting.map(|((_, stream), line)| stream.len() + line.text.len()).sum();
+            waiting.map(|(key, line)| key.stream.len() + line.text.len()).sum();
         if line.text.len() + waiting_bytes > LINE_BYTES_MAX {
             return Err(ReadError::LongLine(line.number));
         }

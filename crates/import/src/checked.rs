@@ -82,13 +82,13 @@ struct Checker<'a> {
 impl Checker<'_> {
     /// A value of another type than expected stays as it is, and the conversion refuses it.
     fn table(&mut self, node: &YamlNode, table: Table) -> Result<YamlNode, Note> {
-        self.table_over(&[], node, table)
+        self.merged_table(&[], node, table)
     }
 
-    /// Checks a table that keeps the keys of the tables `below` it, unless it has them itself.
-    fn table_over(
+    /// Checks a table that inherits the keys of the tables in `bases`, unless it has them itself.
+    fn merged_table(
         &mut self,
-        below: &[&YamlNode],
+        bases: &[&YamlNode],
         node: &YamlNode,
         table: Table,
     ) -> Result<YamlNode, Note> {
@@ -96,10 +96,10 @@ impl Checker<'_> {
             return Ok(node.clone());
         }
 
-        let kept = below.iter().flat_map(|node| node.entries());
-        let kept = kept.map(|entry| YamlEntry { merged_at: Some(entry.line), ..entry });
+        let inherited = bases.iter().flat_map(|node| node.entries());
+        let inherited = inherited.map(|entry| YamlEntry { merged_at: Some(entry.line), ..entry });
         let mut by_key: Vec<(&str, Vec<YamlEntry<'_>>)> = Vec::new();
-        for entry in kept.chain(node.entries()) {
+        for entry in inherited.chain(node.entries()) {
             let Some(key) = self.key(entry, table)? else { continue };
             match by_key.iter_mut().find(|(known, _)| *known == key) {
                 Some((_, entries)) => entries.push(entry),
@@ -117,8 +117,8 @@ impl Checker<'_> {
             let value = if merges_tables {
                 // The Go library reads a second `rate_limit` into the first, so keys of both count.
                 let tables = earlier.rsplit(|entry| !entry.node.is_table()).next();
-                let below: Vec<_> = tables.into_iter().flatten().map(|entry| entry.node).collect();
-                Some(self.table_over(&below, last.node, Table::Rate)?)
+                let bases: Vec<_> = tables.into_iter().flatten().map(|entry| entry.node).collect();
+                Some(self.merged_table(&bases, last.node, Table::Rate)?)
             } else {
                 self.value(key, last.line, last.node)?
             };
@@ -169,9 +169,9 @@ impl Checker<'_> {
     /// The key that an entry stands for, or `None` if it means nothing here.
     fn key(&mut self, entry: YamlEntry<'_>, table: Table) -> Result<Option<&'static str>, Note> {
         let YamlEntry { name, line, .. } = entry;
-        let is_values = self.origin == Origin::Values;
+        let is_from_chart = self.origin == Origin::Values;
         let is_meant = |key: &&str| {
-            *key == name || (is_values && key.replace('_', "").eq_ignore_ascii_case(name))
+            *key == name || (is_from_chart && key.replace('_', "").eq_ignore_ascii_case(name))
         };
         if let Some(key) = table.keys().iter().copied().find(is_meant) {
             return Ok(Some(key));
@@ -179,7 +179,7 @@ impl Checker<'_> {
 
         let similar = did_you_mean(name, table.keys().iter().copied());
         // The name of an xDS resource means nothing for requests. Neither do a chart's settings.
-        if table == Table::Root && (name == "name" || (is_values && similar.is_none())) {
+        if table == Table::Root && (name == "name" || (is_from_chart && similar.is_none())) {
             return Ok(None);
         }
 

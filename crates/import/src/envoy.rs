@@ -21,7 +21,7 @@ use super::yaml::{YamlNode, YamlValue};
 use super::{Imported, Note};
 
 use fields::{Fields, flag, text_of};
-use rule::{ImportedRate, Level, Matcher, Rule};
+use rule::{ImportedRate, Level, Matcher, ReplacedRule, Rule};
 
 /// The most attributes for keys. An API also has `method`, `path` and `descriptor`.
 const KEY_NAMES_MAX: usize = SLOTS_MAX - 3;
@@ -274,7 +274,7 @@ impl Import {
     fn note_unknown_replaced(&mut self) {
         let known: HashSet<&str> =
             self.rules.iter().filter_map(|rule| rule.name.as_deref()).collect();
-        for (line, name) in self.rules.iter().flat_map(|rule| &rule.replaces) {
+        for ReplacedRule { line, name } in self.rules.iter().flat_map(|rule| &rule.replaces) {
             if !known.contains(&**name) {
                 let text = format!("`replaces` is left out: no rule is called `{name}`");
                 self.notes.push(Note::remark(*line, text));
@@ -295,7 +295,7 @@ impl Import {
 }
 
 /// Reads the names in `replaces`, each with its line.
-fn replaces(list: &YamlNode, own_name: Option<&str>) -> Result<Vec<(usize, String)>, Note> {
+fn replaces(list: &YamlNode, own_name: Option<&str>) -> Result<Vec<ReplacedRule>, Note> {
     let YamlValue::List(nodes) = &list.value else {
         return Err(Note::warning(list.line, "`replaces` is not a list"));
     };
@@ -310,7 +310,7 @@ fn replaces(list: &YamlNode, own_name: Option<&str>) -> Result<Vec<(usize, Strin
         if own_name == Some(&*name) {
             return Err(Note::warning(node.line, format!("`{name}` cannot replace itself")));
         }
-        names.push((list.line, name));
+        names.push(ReplacedRule { line: list.line, name });
     }
     Ok(names)
 }

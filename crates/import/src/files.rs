@@ -22,8 +22,13 @@ const NOTE_CHARS_MAX: usize = 500;
 
 /// The files of one import. The line of a [`Note`] is counted through all of them.
 pub struct EnvoyFiles<'a> {
-    /// Each file, with the number of lines before it.
-    files: Vec<(usize, Source<'a>)>,
+    files: Vec<InputFile<'a>>,
+}
+
+struct InputFile<'a> {
+    /// How many line numbers the earlier files take up.
+    lines_before: usize,
+    source: Source<'a>,
 }
 
 impl<'a> EnvoyFiles<'a> {
@@ -32,7 +37,7 @@ impl<'a> EnvoyFiles<'a> {
         let mut files = Vec::new();
         let mut lines_before = 0;
         for source in sources {
-            files.push((lines_before, *source));
+            files.push(InputFile { lines_before, source: *source });
             // The parser may report the line after the last one.
             lines_before += source.text.matches(['\n', '\r']).count() + 2;
         }
@@ -68,20 +73,20 @@ impl<'a> EnvoyFiles<'a> {
 
     /// The file that has a line, and the number of the line there.
     fn location(&self, line: usize) -> (Source<'a>, usize) {
-        let after = self.files.partition_point(|(before, _)| *before < line);
+        let after = self.files.partition_point(|file| file.lines_before < line);
         let file = self.files.get(after.saturating_sub(1));
-        file.map_or((Source { name: "", text: "" }, line), |(before, source)| {
-            (*source, line - before)
+        file.map_or((Source { name: "", text: "" }, line), |file| {
+            (file.source, line - file.lines_before)
         })
     }
 
     fn convert(&self, overrun: Overrun, domain: Option<&str>) -> Result<Imported, Note> {
         let mut search = Search::default();
-        for (before, source) in &self.files {
+        for InputFile { lines_before, source } in &self.files {
             let sets = search.sets.len();
-            search.file(source.text, *before)?;
+            search.file(source.text, *lines_before)?;
             if search.sets.len() == sets {
-                search.notes.push(Note::remark(before + 1, "this file has no rule set"));
+                search.notes.push(Note::remark(lines_before + 1, "this file has no rule set"));
             }
         }
 

@@ -12,10 +12,10 @@ use super::yaml::{YamlEntry, YamlNode, YamlReader, YamlStyle, YamlValue};
 const TEXTS_DEPTH_MAX: usize = 3;
 
 /// Keys by which a document is the values of a chart, even with `descriptors` at its top.
-const OF_CHARTS: [&str; 6] =
+const CHART_KEYS: [&str; 6] =
     ["image", "replicaCount", "nameOverride", "fullnameOverride", "serviceAccount", "resources"];
 
-const RATES: [&str; 2] = ["requests_per_unit", "requestsPerUnit"];
+const RATE_KEYS: [&str; 2] = ["requests_per_unit", "requestsPerUnit"];
 
 /// The checked rules of one domain.
 pub(super) struct RuleSet {
@@ -45,9 +45,10 @@ impl Search {
     }
 
     fn search_document(&mut self, document: &YamlNode) -> Result<(), Note> {
-        let is_object = document.find("kind").is_some() && document.find("apiVersion").is_some();
-        let is_values = OF_CHARTS.iter().any(|key| document.find(key).is_some());
-        if is_object || is_values {
+        let is_kubernetes_object =
+            document.find("kind").is_some() && document.find("apiVersion").is_some();
+        let is_chart_values = CHART_KEYS.iter().any(|key| document.find(key).is_some());
+        if is_kubernetes_object || is_chart_values {
             return self.search_values(document, None);
         }
         if document.find("descriptors").is_some() && !has_lists_by_domain(document) {
@@ -99,9 +100,9 @@ impl Search {
             }
             (YamlValue::Table(_), _) => {
                 // `kubectl apply` keeps a copy of an object in its annotations.
-                let is_object = node.find("kind").is_some();
+                let is_kubernetes_object = node.find("kind").is_some();
                 let mut entries = node.entries();
-                entries.retain(|entry| !(is_object && entry.name == "metadata"));
+                entries.retain(|entry| !(is_kubernetes_object && entry.name == "metadata"));
                 for entry in entries {
                     self.search_entry(entry)?;
                 }
@@ -118,7 +119,7 @@ impl Search {
                 }
                 Ok(())
             }
-            name if RATES.contains(&name) && !entry.node.is_table() => {
+            name if RATE_KEYS.contains(&name) && !entry.node.is_table() => {
                 let text = "left out: this rate is not in the `descriptors` of a domain";
                 self.notes.push(Note::warning(entry.line, text));
                 Ok(())
@@ -129,7 +130,7 @@ impl Search {
 
     /// Searches a text that may be a file of its own.
     fn search_text(&mut self, node: &YamlNode, text: &str) -> Result<(), Note> {
-        let has_rates = RATES.iter().any(|rate| text.contains(rate));
+        let has_rates = RATE_KEYS.iter().any(|rate| text.contains(rate));
         if !has_rates && !text.contains("descriptors") {
             return Ok(());
         }

@@ -77,7 +77,8 @@ pub(crate) struct TestStep {
     pub(crate) remaining: Vec<(String, u64)>,
     /// The inner `None`: there must be no body.
     pub(crate) body: Option<Option<String>>,
-    /// How long the request must wait for its turn, in whole milliseconds.
+    /// How long the request must wait for its [turn](tollkeeper_engine::turn), in whole
+    /// milliseconds.
     pub(crate) delay: Option<Nanos>,
 }
 

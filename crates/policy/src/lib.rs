@@ -97,6 +97,7 @@ pub use runtime::carried::AMBIGUOUS_VALUE;
 #[cfg(any(test, fuzzing))]
 pub use runtime::carried::fuzz::carried as fuzz_carried;
 pub use runtime::charge::Context;
+pub use runtime::denying_rules::DenyingRules;
 pub use runtime::envoy::EnvoySettings;
 pub use runtime::explain::{AnswerExplanation, Applicability, Explanation, LimitExplanation};
 pub use runtime::facts::AccountAndTier;
@@ -115,7 +116,6 @@ pub use runtime::liveness::{
 pub use runtime::meters::Meters;
 pub use runtime::name::{KeptSize, NAME_VALUE_BYTES_MAX, name_attributes, name_has};
 pub use runtime::overrides::{Override, Overrides};
-pub use runtime::partial::DenyingRules;
 pub use runtime::pricing::Pricing;
 pub use runtime::render::{Rendered, Requester};
 pub use runtime::request::{Request, ValueProblem};

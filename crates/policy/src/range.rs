@@ -10,8 +10,8 @@ pub(crate) struct NumberRange {
 }
 
 impl NumberRange {
-    /// Reads the key of a table: `1..100`, `501..`, `..100` or `7`. `None` also if it has no
-    /// number.
+    /// Reads the key of a table: `1..100`, `501..`, `..100` or `7`. Returns `None` for other text,
+    /// for `..` alone, and for an empty range such as `9..1`.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (min, max) = text.split_once("..").unwrap_or((text, text));
         if min.is_empty() && max.is_empty() {
@@ -23,13 +23,13 @@ impl NumberRange {
         (min <= max).then_some(Self { min, max })
     }
 
-    /// Whether a value is a number in the range.
+    /// Whether the value of an attribute, such as `42`, is a whole number within the range.
     #[inline(never)]
-    pub(crate) fn holds(self, value: &[u8]) -> bool {
-        whole_number(value).is_some_and(|number| self.has(number))
+    pub(crate) fn matches(self, value: &[u8]) -> bool {
+        whole_number(value).is_some_and(|number| self.contains(number))
     }
 
-    pub(crate) fn has(self, number: u64) -> bool {
+    pub(crate) fn contains(self, number: u64) -> bool {
         (self.min..=self.max).contains(&number)
     }
 

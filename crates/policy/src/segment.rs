@@ -7,6 +7,9 @@ const UNKNOWN: u8 = b'{';
 
 /// The text around the parameters of one segment. A parameter takes at least one byte, and ends
 /// where the text after it first fits. The last one takes all that is left.
+///
+/// For example, `v{major}.{minor}.json` has the prefix `v`, one separator `.`, and the suffix
+/// `.json`. In `v1.2.3.json`, `major` is `1` and `minor` is `2.3`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentTemplate {
     /// All text is in lower case.

@@ -84,7 +84,7 @@ fn limit_line(rule: &Rule, name: &str, charge: &str) -> String {
 /// The line of `envoy.replaces` for a rule. `names` has the name of each rule in the policy.
 /// Several rules of the file may have one name, and all of them are replaced.
 fn replaces_line(rule: &Rule, name: &str, rules: &[Rule], names: &[String]) -> String {
-    let wanted: BTreeSet<&String> = rule.replaces.iter().map(|(_, name)| name).collect();
+    let wanted: BTreeSet<&String> = rule.replaces.iter().map(|replaced| &replaced.name).collect();
     let all = rules.iter().zip(names);
     let replaced =
         all.filter(|(other, _)| other.name.as_ref().is_some_and(|name| wanted.contains(name)));

@@ -89,7 +89,7 @@ fn names_group(level: &Level) -> bool {
 }
 
 fn replaces(rule: &Rule, other: &Rule) -> bool {
-    rule.replaces.iter().any(|(_, name)| other.name.as_ref() == Some(name))
+    rule.replaces.iter().any(|replaced| other.name.as_ref() == Some(&replaced.name))
 }
 
 fn refusal(earlier: &Rule, later: &Rule) -> Note {

@@ -1,4 +1,7 @@
 //! A rule of envoyproxy/ratelimit: which descriptors it matches, and what it is called here.
+//!
+//! A *descriptor* is a list of keys and values that Envoy sends, such as `plan=free, user=ann`. The
+//! config also says `descriptors` for its nested lists, whose entries match one key each.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -9,7 +12,7 @@ use tollkeeper_policy::{HIDDEN_BY_LIMITS, NOT_FOR_LIMITS, is_name};
 /// The longest name that is made here. A number may be appended.
 const NAME_BYTES: usize = 56;
 
-/// One level of a rule: an entry in a list of descriptors.
+/// One level of a [`Rule`]: an entry in a `descriptors` list of the config.
 #[derive(Clone)]
 pub(super) struct Level {
     pub(super) key: String,
@@ -29,18 +32,25 @@ pub(super) enum Matcher {
     Pattern(String),
 }
 
-/// A descriptor that has a rate, with the descriptors above it.
+/// An entry of the config that has a rate, with the entries in which it is nested.
 pub(super) struct Rule {
     pub(super) line: usize,
     pub(super) levels: Vec<Level>,
     /// The attribute for each level.
     pub(super) attributes: Vec<String>,
     pub(super) name: Option<String>,
-    /// The names of the rules that it replaces, each with its line.
-    pub(super) replaces: Vec<(usize, String)>,
+    /// The rules that it replaces.
+    pub(super) replaces: Vec<ReplacedRule>,
     pub(super) rate: ImportedRate,
     pub(super) shadow: bool,
     pub(super) quota_mode: bool,
+}
+
+/// An entry of `replaces`.
+pub(super) struct ReplacedRule {
+    /// The line of the list that names it.
+    pub(super) line: usize,
+    pub(super) name: String,
 }
 
 pub(super) enum ImportedRate {

@@ -1,4 +1,5 @@
-//! Compiles `otherwise`, and refuses the chains that the engine could not keep exact.
+//! Compiles `otherwise`, and refuses the [chains](tollkeeper_engine::chain) that the engine could
+//! not keep exact.
 
 use tollkeeper_engine::chain::LINKS_MAX;
 use tollkeeper_engine::charge::ChargeOn;
@@ -75,10 +76,12 @@ impl Compiler<'_> {
             return;
         };
 
-        let end = later.iter().position(|other| *other == number);
-        let links = [number].into_iter().chain(later).take(end.map_or(usize::MAX, |end| end + 2));
+        let circle_at = later.iter().position(|other| *other == number);
+        // A circle is shown with this limit at both ends: `a, then b, then a`.
+        let shown_max = circle_at.map_or(usize::MAX, |position| position + 2);
+        let links = [number].into_iter().chain(later).take(shown_max);
         let names: Vec<&str> = links.map(|link| &*texts[usize::from(link)].name.value).collect();
-        let (code, what) = match end {
+        let (code, what) = match circle_at {
             Some(_) => (ErrorCode::Misplaced, "`otherwise` leads in a circle".to_owned()),
             None => (ErrorCode::Maximum, format!("a chain may have at most {LINKS_MAX} limits")),
         };
@@ -119,30 +122,31 @@ impl Compiler<'_> {
     /// Reports two chains that reach the same link, unless no request can be for both.
     pub(super) fn check_shared_links(&mut self) {
         let limits = self.limits.iter().map(|compiled| &compiled.limit);
-        let mut heads: Vec<Limit> = limits
+        let mut first_links: Vec<Limit> = limits
             .filter(|limit| limit.chain.otherwise.is_some() && !limit.chain.is_fallback)
             .cloned()
             .collect();
-        heads.dedup_by_key(|limit| limit.number);
-        let reached: Vec<Vec<u16>> = heads.iter().map(|head| self.fallbacks(head.number)).collect();
+        first_links.dedup_by_key(|limit| limit.number);
+        let reached: Vec<Vec<u16>> =
+            first_links.iter().map(|first_link| self.fallbacks(first_link.number)).collect();
 
-        for (position, (head, links)) in heads.iter().zip(&reached).enumerate() {
-            for (other, others) in heads.iter().zip(&reached).take(position) {
+        for (position, (first_link, links)) in first_links.iter().zip(&reached).enumerate() {
+            for (other, others) in first_links.iter().zip(&reached).take(position) {
                 let Some(shared) = links.iter().find(|link| others.contains(link)) else {
                     continue;
                 };
                 if self.budget.is_spent() || self.errors.is_full() {
                     return;
                 }
-                if self.are_apart(head, other) {
+                if self.are_apart(first_link, other) {
                     continue;
                 }
 
-                let text = self.limit_texts[usize::from(head.number)];
+                let text = self.limit_texts[usize::from(first_link.number)];
                 let shared = self.limit_texts[usize::from(*shared)];
                 let message = format!(
                     "limits `{}` and `{}` can be for one request, and both fall back on `{}`",
-                    other.name, head.name, shared.name.value
+                    other.name, first_link.name, shared.name.value
                 );
                 let help = "give them different routes, tiers or values in `on`, or make them \
                             windows of one limit, as in `fixed = \"5/min, 50/day\"`";
@@ -184,7 +188,7 @@ impl Compiler<'_> {
         }
     }
 
-    /// Whether `except` has all requests of one case of the limit with this number.
+    /// Whether `except` has all requests of one of the [`cases`] of the limit with this number.
     fn leaves_out(&mut self, except: &Matcher, case: &[Clause], number: u16) -> bool {
         for clause in case {
             if let Clause::Routes(sets) = clause

@@ -105,7 +105,7 @@ impl<'a> Compiler<'a> {
         let names_head = values.iter().any(|value| value.value == "HEAD")
             || patterns.iter().any(Pattern::is_regex_for_head);
         if names_head {
-            self.routes.name_head();
+            self.routes.note_head_method();
         }
 
         // What fits `GET` fits `HEAD`, too.

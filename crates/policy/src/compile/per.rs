@@ -1,4 +1,4 @@
-//! Compiles `per`: the parts of a limit's key.
+//! Compiles `per`: each of its entries, such as `user` or `ip/64`, becomes one [`KeyPart`].
 
 use std::collections::HashSet;
 
@@ -90,11 +90,11 @@ impl Compiler<'_> {
             }
             "class" => {
                 let sets = self.classes_of(text);
-                KeyPart::Set(self.told_apart(part, sets, text)?)
+                KeyPart::Set(self.sets_with_counters(part, sets, text)?)
             }
             "route" => {
                 let sets = self.routes_of(text);
-                KeyPart::Set(self.told_apart(part, sets, text)?)
+                KeyPart::Set(self.sets_with_counters(part, sets, text)?)
             }
             name if self.is_address(name) => KeyPart::Ip(self.attribute(name)),
             name => KeyPart::Slot(self.attribute(name)),
@@ -131,7 +131,7 @@ impl Compiler<'_> {
     }
 
     /// The classes or routes that get a counter each, the narrowest first.
-    fn told_apart(
+    fn sets_with_counters(
         &mut self,
         part: &Text,
         sets: Vec<(RouteSetId, String)>,

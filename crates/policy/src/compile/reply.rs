@@ -6,7 +6,7 @@ use tollkeeper_engine::quota::Kind;
 use crate::maxima::{HEADERS_MAX, STATIC_HEADERS_MAX};
 use crate::runtime::render::STATUS_OK;
 use crate::runtime::reply::{
-    CONTENT_TYPE, DenialTemplates, LimitCandidates, ReplyHeader, ReplyTemplates,
+    CONTENT_TYPE, DenialTemplates, HeaderSetting, LimitCandidates, ReplyHeader, ReplyTemplates,
 };
 use crate::runtime::template::{
     Placeholder, Placement, Quantity, ShownLimit, Template, TemplatePart,
@@ -250,9 +250,10 @@ fn header_value(
     headers: &[ReplyHeader],
     names: &mut Names<'_>,
     errors: &mut Errors,
-) -> Option<Template> {
+) -> HeaderSetting {
     if let Some(value) = &text.value {
-        return Template::header(value, names, errors);
+        return Template::header(value, names, errors)
+            .map_or(HeaderSetting::Omit, HeaderSetting::Send);
     }
 
     let name = text.name.value.as_str();
@@ -262,7 +263,7 @@ fn header_value(
         let message = format!("no reply has the header `{name}`");
         errors.push_with_help(ErrorCode::UnknownName, text.name.span, message, help);
     }
-    None
+    HeaderSetting::Omit
 }
 
 /// What templates know about each limit of an API.
@@ -305,7 +306,7 @@ fn add_denial_headers(headers: &mut Vec<ReplyHeader>) {
     for (name, template) in DENIAL_HEADERS.into_iter().zip([retry_after, no_store]) {
         let header = header_named(headers, name);
         if header.always.is_none() {
-            header.denied.get_or_insert(Some(template));
+            header.denied.get_or_insert(HeaderSetting::Send(template));
         }
     }
 }
@@ -359,7 +360,7 @@ fn preset_headers(
         };
 
         let parts = header.value.iter().map(|piece| preset_part(piece, shown, text));
-        let always = Some(Some(Template { parts: parts.collect() }));
+        let always = Some(HeaderSetting::Send(Template { parts: parts.collect() }));
         headers.push(ReplyHeader { always, ..ReplyHeader::new(header.name) });
     }
     headers
@@ -367,8 +368,8 @@ fn preset_headers(
 
 /// The limits in `from` that have this window. If `from` leaves the choice open, all that have it.
 fn limits_with_window(window: &str, from: &[ShownLimit], names: &Names<'_>) -> Vec<ShownLimit> {
-    let is_open = from.is_empty() || from.contains(&ShownLimit::Binding);
-    let mut limits = if is_open {
+    let may_be_any = from.is_empty() || from.contains(&ShownLimit::Binding);
+    let mut limits = if may_be_any {
         (0..names.limits.len() as u16).map(ShownLimit::Limit).collect()
     } else {
         from.to_vec()

@@ -1,11 +1,14 @@
 //! Collects the route sets of an API, and compares them.
 //!
 //! A route set is a class, a list of routes in a limit or rule, or a single route.
+//!
+//! Comparing routes can take long. So each function that does it adds its work to `spent_steps`,
+//! which counts against the policy's [`Budget`](super::budget::Budget).
 
 use std::collections::HashMap;
 
 use crate::maxima::ROUTES_MAX;
-use crate::runtime::bit_set::{BitSet, has_bit, ids_of};
+use crate::runtime::bit_set::{BitSet, has_bit, ids_of, set_bit_if_in_range};
 use crate::runtime::router::{Relation, RouteSetId, Router};
 use crate::text::code::ErrorCode;
 use crate::text::document::RouteText;
@@ -23,11 +26,12 @@ pub(super) struct RouteSets {
     singles: HashMap<String, RouteSetId>,
     /// Routes in all sets. An empty set counts as one.
     count: usize,
-    /// Whether only their paths say which of two routes comes first.
+    /// Whether [`Self::narrowest_first`] had to order two routes by their paths alone. Such a
+    /// policy needs a later version of the language.
     pub(super) are_ordered_by_path: bool,
 }
 
-/// A route set where a table or a key names it.
+/// One mention of a route set in a table or a key, with its place and name for error messages.
 pub(super) struct WrittenSet {
     pub(super) set: RouteSetId,
     pub(super) span: Span,
@@ -36,14 +40,15 @@ pub(super) struct WrittenSet {
 
 /// Which of two overlapping route sets lies within the other.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Inner {
+enum Narrower {
     First,
     Second,
+    /// Each lies within the other, so they match the same requests.
     Both,
     Neither,
 }
 
-impl Inner {
+impl Narrower {
     fn by(
         first: RouteSetId,
         second: RouteSetId,
@@ -59,7 +64,7 @@ impl Inner {
 }
 
 impl RouteSets {
-    /// Whether there are more routes than allowed. `add` has reported the error.
+    /// Whether there are more routes than allowed. The error is reported already.
     pub(super) fn is_full(&self) -> bool {
         self.count > ROUTES_MAX
     }
@@ -69,7 +74,7 @@ impl RouteSets {
     }
 
     /// Notes that a condition names `HEAD`.
-    pub(super) fn name_head(&mut self) {
+    pub(super) fn note_head_method(&mut self) {
         self.router.names_head = true;
     }
 
@@ -86,12 +91,12 @@ impl RouteSets {
     pub(super) fn add_list<'t>(
         &mut self,
         list: impl IntoIterator<Item = &'t RouteText>,
-        steps: &mut u64,
+        spent_steps: &mut u64,
         errors: &mut Errors,
     ) -> RouteSetId {
         let list: Vec<&RouteText> = list.into_iter().collect();
         let span = list.first().map(|route| route.text.span);
-        if !self.has_capacity(list.len(), span, errors) {
+        if !self.count_routes(list.len(), span, errors) {
             return 0;
         }
 
@@ -100,9 +105,11 @@ impl RouteSets {
         let mut overlapping = vec![0; usize::from(set / 64) + 1];
         for (index, second) in list.iter().enumerate() {
             overlapping.fill(0);
-            self.router.related(&second.route, Relation::Overlaps, steps, &mut overlapping);
+            self.router.related(&second.route, Relation::Overlaps, spent_steps, &mut overlapping);
             if has_bit(set, &overlapping) {
-                *steps += if self.router.names_head { index as u64 } else { 0 };
+                if self.router.names_head {
+                    *spent_steps += index as u64;
+                }
                 for first in &list[..index] {
                     if errors.is_full() {
                         break;
@@ -125,7 +132,7 @@ impl RouteSets {
         if let Some(set) = self.singles.get(route.text()) {
             return *set;
         }
-        if !self.has_capacity(1, Some(span), errors) {
+        if !self.count_routes(1, Some(span), errors) {
             return 0;
         }
 
@@ -137,7 +144,7 @@ impl RouteSets {
     }
 
     /// Counts the routes of a new set. Returns `false` if there are too many.
-    fn has_capacity(&mut self, routes: usize, span: Option<Span>, errors: &mut Errors) -> bool {
+    fn count_routes(&mut self, routes: usize, span: Option<Span>, errors: &mut Errors) -> bool {
         let was_full = self.is_full();
         self.count += routes.max(1);
 
@@ -152,20 +159,20 @@ impl RouteSets {
     }
 
     /// The sets that have requests in common with this one, as bits.
-    pub(super) fn overlapping(&self, set: RouteSetId, steps: &mut u64) -> Vec<u64> {
+    pub(super) fn overlapping(&self, set: RouteSetId, spent_steps: &mut u64) -> Vec<u64> {
         let mut found = vec![0; self.router.words()];
         for route in self.routes_of(set) {
-            self.router.related(route, Relation::Overlaps, steps, &mut found);
+            self.router.related(route, Relation::Overlaps, spent_steps, &mut found);
         }
         found
     }
 
     /// The sets that contain all requests of this one, as bits. The set itself is among them.
-    pub(super) fn containing(&self, set: RouteSetId, steps: &mut u64) -> Vec<u64> {
+    pub(super) fn containing(&self, set: RouteSetId, spent_steps: &mut u64) -> Vec<u64> {
         let mut all = vec![u64::MAX; self.router.words()];
         for route in self.routes_of(set) {
             let mut found = vec![0; all.len()];
-            self.router.related(route, Relation::Covers, steps, &mut found);
+            self.router.related(route, Relation::Covers, spent_steps, &mut found);
             for (all, found) in all.iter_mut().zip(found) {
                 *all &= found;
             }
@@ -174,64 +181,27 @@ impl RouteSets {
     }
 
     /// Whether `others` contain each route of these sets.
-    pub(super) fn are_within(&self, sets: &BitSet, others: &BitSet, steps: &mut u64) -> bool {
+    pub(super) fn are_within(&self, sets: &BitSet, others: &BitSet, spent_steps: &mut u64) -> bool {
         let mut found = vec![0; self.router.words()];
         sets.ids().flat_map(|set| self.routes_of(set)).all(|route| {
             found.fill(0);
-            self.router.related(route, Relation::Covers, steps, &mut found);
+            self.router.related(route, Relation::Covers, spent_steps, &mut found);
             others.intersects(&found)
         })
     }
 
-    /// The indexes of `sets`, the narrowest set first. If two routes overlap and neither contains
-    /// the other, one for `HEAD` comes first, and else the one with the narrower path: `/a/b`
-    /// before `GET /a/:id`. It is an error if neither is narrower: for a request in both, it would
-    /// be unclear which counts.
+    /// Orders `sets` so that the first one that matches a request is the narrowest, and returns
+    /// their indexes. For example, `GET /a/b` comes before `/a/*`.
+    ///
+    /// It is an error if two sets overlap and [neither is narrower](Self::narrower_of), as with
+    /// `/a/:x` and `/:y/b`. For the request `/a/b`, it would be unclear which counts.
     pub(super) fn narrowest_first(
         &mut self,
         sets: &[WrittenSet],
-        steps: &mut u64,
+        spent_steps: &mut u64,
         errors: &mut Errors,
     ) -> Vec<usize> {
-        // For each set the narrower ones that have requests in common with it.
-        let mut narrower: Vec<Vec<u16>> = vec![Vec::new(); sets.len()];
-        // The earlier sets, as bits and with their indexes.
-        let mut earlier = vec![0; self.router.words()];
-        let mut indexes: HashMap<RouteSetId, usize> = HashMap::new();
-        let mut containing: HashMap<RouteSetId, Vec<u64>> = HashMap::new();
-
-        for (index, WrittenSet { set, span, name }) in sets.iter().enumerate() {
-            let overlapping = self.overlapping(*set, steps);
-            let overlapping = overlapping.iter().zip(&earlier).map(|(a, b)| a & b);
-            for other in ids_of(overlapping) {
-                let Some(&known) = indexes.get(&other) else { continue };
-                let known_name = &sets[known].name;
-
-                match self.inner_of(*set, other, &mut containing, steps) {
-                    _ if errors.is_full() => break,
-                    Inner::Both => {
-                        let message = format!("`{name}` and `{known_name}` are the same requests");
-                        errors.push(ErrorCode::Overlap, *span, message);
-                    }
-                    Inner::First => narrower[known].push(index as u16),
-                    Inner::Second => narrower[index].push(known as u16),
-                    Inner::Neither => {
-                        let message = format!("`{known_name}` and `{name}` overlap");
-                        let request = self.common_request(*set, other).unwrap_or_default();
-                        let help = format!(
-                            "both match `{request}`, and neither contains the other, so it is \
-                             unclear which value counts"
-                        );
-                        errors.push_with_help(ErrorCode::Overlap, *span, message, help);
-                    }
-                }
-            }
-
-            indexes.insert(*set, index);
-            if let Some(word) = earlier.get_mut(usize::from(*set / 64)) {
-                *word |= 1 << (*set % 64);
-            }
-        }
+        let narrower = self.compare_pairs(sets, spent_steps, errors);
 
         let mut order = Vec::with_capacity(sets.len());
         let mut is_placed = vec![false; sets.len()];
@@ -241,33 +211,91 @@ impl RouteSets {
         order
     }
 
-    /// Which of two overlapping sets counts as narrower. `containing` keeps the results of
-    /// [`Self::containing`] for the next call.
-    fn inner_of(
+    /// Compares each set with the earlier ones that it overlaps. Returns, for each index in `sets`,
+    /// the indexes of the narrower sets, which must come before it.
+    fn compare_pairs(
+        &mut self,
+        sets: &[WrittenSet],
+        spent_steps: &mut u64,
+        errors: &mut Errors,
+    ) -> Vec<Vec<u16>> {
+        let mut narrower: Vec<Vec<u16>> = vec![Vec::new(); sets.len()];
+        let mut earlier_indexes: HashMap<RouteSetId, usize> = HashMap::new();
+        // The keys of `earlier_indexes` as bits, which filter 64 sets at a time.
+        let mut earlier_bits = vec![0; self.router.words()];
+        let mut containing_cache = HashMap::new();
+
+        for (later_index, later) in sets.iter().enumerate() {
+            let overlapping = self.overlapping(later.set, spent_steps);
+            let earlier_overlapping = overlapping.iter().zip(&earlier_bits).map(|(a, b)| a & b);
+
+            for set in ids_of(earlier_overlapping) {
+                let Some(&earlier_index) = earlier_indexes.get(&set) else { continue };
+                let earlier = &sets[earlier_index];
+
+                match self.narrower_of(later.set, earlier.set, &mut containing_cache, spent_steps) {
+                    _ if errors.is_full() => break,
+                    Narrower::First => narrower[earlier_index].push(later_index as u16),
+                    Narrower::Second => narrower[later_index].push(earlier_index as u16),
+                    Narrower::Both => report_same_requests(earlier, later, errors),
+                    Narrower::Neither => self.report_overlap(earlier, later, errors),
+                }
+            }
+
+            earlier_indexes.insert(later.set, later_index);
+            set_bit_if_in_range(later.set, &mut earlier_bits);
+        }
+        narrower
+    }
+
+    /// Reports two sets that overlap, although neither is narrower.
+    fn report_overlap(&self, earlier: &WrittenSet, later: &WrittenSet, errors: &mut Errors) {
+        let message = format!("`{}` and `{}` overlap", earlier.name, later.name);
+        let request = self.common_request(later.set, earlier.set).unwrap_or_default();
+        let help = format!(
+            "both match `{request}`, and neither contains the other, so it is unclear which value \
+             counts"
+        );
+        errors.push_with_help(ErrorCode::Overlap, later.span, message, help);
+    }
+
+    /// Which of two overlapping sets counts as narrower. The first test that applies decides:
+    ///
+    /// 1. All its requests are in the other set: `GET /a/b` is narrower than `/a/*`.
+    /// 2. It alone is only for the method `HEAD`: `HEAD *` is narrower than `GET /a/b`.
+    /// 3. Its path is narrower: `/a/b` is narrower than `GET /a/:id`.
+    ///
+    /// `containing_cache` remembers the results of [`Self::containing`] for the next call.
+    fn narrower_of(
         &mut self,
         first: RouteSetId,
         second: RouteSetId,
-        containing: &mut HashMap<RouteSetId, Vec<u64>>,
-        steps: &mut u64,
-    ) -> Inner {
-        let by_requests = Inner::by(first, second, |inner, outer| {
-            has_bit(outer, containing.entry(inner).or_insert_with(|| self.containing(inner, steps)))
+        containing_cache: &mut HashMap<RouteSetId, Vec<u64>>,
+        spent_steps: &mut u64,
+    ) -> Narrower {
+        let by_requests = Narrower::by(first, second, |inner, outer| {
+            let cached = containing_cache.entry(inner);
+            has_bit(outer, cached.or_insert_with(|| self.containing(inner, spent_steps)))
         });
-        if by_requests != Inner::Neither {
+        if by_requests != Narrower::Neither {
             return by_requests;
         }
 
-        if self.is_head(first) != self.is_head(second) {
-            return if self.is_head(first) { Inner::First } else { Inner::Second };
+        if self.has_only_head_method(first) != self.has_only_head_method(second) {
+            return if self.has_only_head_method(first) {
+                Narrower::First
+            } else {
+                Narrower::Second
+            };
         }
 
-        let by_path = Inner::by(first, second, |inner, outer| self.is_path_within(inner, outer));
-        self.are_ordered_by_path |= by_path != Inner::Neither;
+        let by_path = Narrower::by(first, second, |inner, outer| self.is_path_within(inner, outer));
+        self.are_ordered_by_path |= by_path != Narrower::Neither;
         by_path
     }
 
     /// Whether a set has only routes for `HEAD`.
-    fn is_head(&self, set: RouteSetId) -> bool {
+    fn has_only_head_method(&self, set: RouteSetId) -> bool {
         self.routes_of(set).iter().all(Route::is_head)
     }
 
@@ -302,6 +330,11 @@ fn push_after_narrower(
         push_after_narrower(usize::from(*first), narrower, is_placed, order);
     }
     order.push(index);
+}
+
+fn report_same_requests(earlier: &WrittenSet, later: &WrittenSet, errors: &mut Errors) {
+    let message = format!("`{}` and `{}` are the same requests", later.name, earlier.name);
+    errors.push(ErrorCode::Overlap, later.span, message);
 }
 
 /// Reports two routes of one list that match the same request.

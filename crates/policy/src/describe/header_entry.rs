@@ -2,8 +2,8 @@
 
 use crate::runtime::handle::Handle;
 use crate::runtime::limit::Limit;
-use crate::runtime::reply::ReplyHeader;
-use crate::runtime::template::{Placeholder, Quantity, ShownLimit, Template, TemplatePart};
+use crate::runtime::reply::{HeaderSetting, ReplyHeader};
+use crate::runtime::template::{Placeholder, Quantity, ShownLimit, TemplatePart};
 use crate::text::document::TextsByDenial;
 use crate::text::field::Form;
 use crate::text::presets::PolicyForm;
@@ -31,11 +31,13 @@ impl Templates<'_> {
         PageEntry::new(PageSection::Header, &**name, settings)
     }
 
-    fn value(&self, template: Option<&Option<Template>>) -> String {
-        match template {
+    fn value(&self, setting: Option<&HeaderSetting>) -> String {
+        match setting {
             None => NONE.to_owned(),
-            Some(None) => "left out".to_owned(),
-            Some(Some(template)) => template.parts.iter().map(|part| self.part(part)).collect(),
+            Some(HeaderSetting::Omit) => "left out".to_owned(),
+            Some(HeaderSetting::Send(template)) => {
+                template.parts.iter().map(|part| self.part(part)).collect()
+            }
         }
     }
 

@@ -74,11 +74,11 @@ impl OverrideRecord {
         });
         let named: Vec<u16> = named.map(|(index, _)| index).collect();
 
-        let mut kept = limits().filter(|(_, limit)| limit.retention.listed_keep().is_some());
-        let (_, limit) = kept
+        let mut with_totals = limits().filter(|(_, limit)| limit.retention.listed_keep().is_some());
+        let (_, limit) = with_totals
             .clone()
             .find(|(index, _)| named.contains(index))
-            .or_else(|| kept.find(|(_, limit)| api.limits.reaches(&named, limit)))?;
+            .or_else(|| with_totals.find(|(_, limit)| api.limits.reaches(&named, limit)))?;
 
         Some(format!(
             "`{}` keeps totals: {requests} will not be billed. To let all pass and bill them, set \

@@ -14,7 +14,7 @@ use super::handle::Handle;
 use super::key::KeyPart;
 use super::limit::Limit;
 use super::matcher::Matcher;
-use super::partly_known::{PartlyKnown, Unknown};
+use super::partly_known::{PartlyKnown, Truth, Unknown};
 use super::request::{BadSlot, Facts, PATH_SLOT, Request, ValueProblem};
 use super::resolved::ResolveError;
 use super::rules::RuleScope;
@@ -158,21 +158,21 @@ impl PartlyKnown<'_> {
     fn matters_to(&self, named: Option<&[u16]>, context: &Context<'_>) -> Option<Reader> {
         for RuleScope { when, unless } in &self.handle.rules.scopes {
             match self.matches_unless(when.as_ref(), unless) {
-                Some(true) => return None,
-                Some(false) => {}
-                None => return Some(Reader::Rule),
+                Truth::Yes => return None,
+                Truth::No => {}
+                Truth::Maybe => return Some(Reader::Rule),
             }
         }
 
         for (index, limit) in (0..).zip(&self.handle.limits) {
             let applies = match named {
-                Some(named) => Some(named.contains(&index)),
+                Some(named) => Truth::from(named.contains(&index)),
                 None => self.applies(limit),
             };
             let depends_on_them = match applies {
-                Some(true) => self.is_read_by(limit) || self.lacks_number(limit),
-                Some(false) => false,
-                None => true,
+                Truth::Yes => self.is_read_by(limit) || self.lacks_number(limit),
+                Truth::No => false,
+                Truth::Maybe => true,
             };
 
             if depends_on_them
@@ -211,7 +211,7 @@ impl PartlyKnown<'_> {
         let tables =
             limit.capacity.quotas.choices_for(facts).chain(limit.pricing.costs.choices_for(facts));
         tables.chain(weights).any(|table| table.lacks_number(facts))
-            || limit.charging.reports.iter().any(|reports| self.matches(reports).is_none())
+            || limit.charging.reports.iter().any(|reports| self.matches(reports) == Truth::Maybe)
     }
 
     fn is_read_by(&self, limit: &Limit) -> bool {

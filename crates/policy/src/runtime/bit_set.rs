@@ -22,7 +22,7 @@ impl BitSet {
     /// The set with these bits, from number 0.
     pub(crate) fn of_words(words: impl IntoIterator<Item = u64>) -> Self {
         let mut words: Vec<u64> = words.into_iter().collect();
-        // Requests look at every word.
+        // Each request looks at every word, so empty words at the end are dropped.
         while words.pop_if(|last| *last == 0).is_some() {}
         Self(words.into())
     }
@@ -75,4 +75,11 @@ pub(crate) fn has_bit(id: u16, words: &[u64]) -> bool {
 #[inline]
 pub(crate) fn set_bit(id: u16, words: &mut [u64]) {
     words[usize::from(id / 64)] |= 1 << (id % 64);
+}
+
+/// Adds a number to a set, or does nothing if the set has no word for it.
+pub(crate) fn set_bit_if_in_range(id: u16, words: &mut [u64]) {
+    if let Some(word) = words.get_mut(usize::from(id / 64)) {
+        *word |= 1 << (id % 64);
+    }
 }

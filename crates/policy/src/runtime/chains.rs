@@ -3,8 +3,8 @@
 //!
 //! A chain ends before a link that is for other requests, is off, has no value in its tables, or
 //! needs an attribute that the request lacks. Nobody gains by leaving such an attribute out. It
-//! ends after a link that is blocked, and after one for which the request is free. A split chain
-//! also ends after a link in shadow mode.
+//! ends after a link that is blocked, and after one for which the request is [free](super::free).
+//! A split chain also ends after a link in shadow mode.
 
 use core::ops::Range;
 
@@ -39,10 +39,10 @@ impl OwnCharges<'_> {
     }
 
     /// Makes a chain split.
-    fn split(&mut self, chain: u8, sharing: Sharing) {
+    fn split(&mut self, chain_number: u8, sharing: Sharing) {
         let first = self.charges.len() - self.count;
         let own = &mut self.charges[first..];
-        for charge in own.iter_mut().filter(|charge| is_in_chain(charge, chain)) {
+        for charge in own.iter_mut().filter(|charge| is_in_chain(charge, chain_number)) {
             *charge = charge.sharing(sharing);
         }
     }
@@ -65,8 +65,8 @@ impl Limit {
     }
 }
 
-fn is_in_chain(charge: &Charge, chain: u8) -> bool {
-    charge.on.link().is_some_and(|link| link.chain == chain)
+fn is_in_chain(charge: &Charge, chain_number: u8) -> bool {
+    charge.on.link().is_some_and(|link| link.chain == chain_number)
 }
 
 impl Limit {
@@ -142,30 +142,31 @@ impl Limits {
         cache: &mut RequestCache<'_>,
         mut own: OwnCharges<'_>,
     ) -> Result<bool, ResolveError> {
-        let heads = own.count;
-        let mut chain = 0_u8;
+        let first_links_end = own.count;
+        let mut chain_number = 0_u8;
         let mut from = 0;
         let mut has_free = false;
 
-        while from < heads {
+        while from < first_links_end {
             // The windows of one limit stand side by side, and together they are one link.
-            let head = &self[own.limit(from)];
-            let end =
-                (from..heads).find(|position| self[own.limit(*position)].number != head.number);
-            let mut windows = from..end.unwrap_or(heads);
+            let first_link = &self[own.limit(from)];
+            let end = (from..first_links_end)
+                .find(|position| self[own.limit(*position)].number != first_link.number);
+            let mut windows = from..end.unwrap_or(first_links_end);
             from = windows.end;
-            if !head.chain.is_link() {
+            if !first_link.chain.is_link() {
                 continue;
             }
 
-            let mut splits = head.chain.is_split;
+            let mut splits = first_link.chain.is_split;
             for rank in 0..LINKS_MAX {
                 let mut link = None;
                 let mut ends_chain = false;
                 for position in windows {
                     let limit = &self[own.limit(position)];
                     let charge = own.charge(position);
-                    charge.on = ChargeOn::Link(Link { chain, rank, sharing: Sharing::Whole });
+                    charge.on =
+                        ChargeOn::Link(Link { chain: chain_number, rank, sharing: Sharing::Whole });
                     link = Some(limit);
 
                     let is_free = limit.pricing.is_free(charge.effect, charge.cost);
@@ -180,15 +181,15 @@ impl Limits {
             }
 
             if splits {
-                own.split(chain, head.sharing());
+                own.split(chain_number, first_link.sharing());
             }
-            chain = chain.saturating_add(1);
+            chain_number = chain_number.saturating_add(1);
         }
         Ok(has_free)
     }
 
-    /// Gives a report the later links of the split chains that count it. Such a link has one
-    /// window.
+    /// Appends the later links of the split chains that count a
+    /// [report](super::limit::Charging::counts_reports). Each such link has only one window.
     #[inline(never)]
     pub(super) fn append_reported_links(
         &self,
@@ -197,9 +198,9 @@ impl Limits {
         cache: &mut RequestCache<'_>,
         own: &mut OwnCharges<'_>,
     ) -> Result<(), ResolveError> {
-        for head in 0..own.count {
-            let cost = own.charge(head).cost;
-            let mut next = self[own.limit(head)].chain.is_split.then_some(head);
+        for first_link in 0..own.count {
+            let cost = own.charge(first_link).cost;
+            let mut next = self[own.limit(first_link)].chain.is_split.then_some(first_link);
 
             for rank in 0..LINKS_MAX {
                 let Some(position) = next else { break };
@@ -207,7 +208,7 @@ impl Limits {
                 let charge = own.charge(position);
                 charge.cost = cost;
                 charge.on = ChargeOn::Link(Link {
-                    chain: head as u8,
+                    chain: first_link as u8,
                     rank,
                     sharing: Sharing::SplitPastUse,
                 });

@@ -290,10 +290,14 @@ impl Limit {
         Ok(Some(Charge { cost: self.cost(facts)?, ..charge }))
     }
 
-    /// What keeps a report from saying whether its call is billed, given that the limit has not
-    /// counted it. Without this error, a gateway's mistake would make every call free. `status` is
-    /// the slot of that attribute.
-    pub(super) fn flaw_of_report(&self, facts: &Facts<'_>, status: Option<u16>) -> Option<BadSlot> {
+    /// For a report that the limit has not counted, finds a missing or malformed value that leaves
+    /// it unclear whether the call is billed: an empty status, for example. Without this error, a
+    /// gateway's mistake would make every call free. `status` is the slot of that attribute.
+    pub(super) fn bad_slot_of_report(
+        &self,
+        facts: &Facts<'_>,
+        status: Option<u16>,
+    ) -> Option<BadSlot> {
         let bills =
             (self.chain.is_split || self.retention.keep.is_some()) && !self.chain.is_fallback;
         let reports = self.charging.reports.as_ref().filter(|_| bills)?;

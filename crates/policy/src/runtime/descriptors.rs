@@ -9,8 +9,8 @@ use super::resolve::RequestPart;
 use super::scratch::RouteBuffers;
 
 impl Handle {
-    /// The names of what is for a request: the code of the rule that answers it, or else the name
-    /// of each limit, once for each of its windows. So the request has at most that many charges.
+    /// The code of the rule that answers a request, or else the names of the limits that apply to
+    /// it. A limit is named once for each window, so the request has at most that many charges.
     pub fn names_for(&self, part: &RequestPart<'_>, context: &Context<'_>) -> Vec<&str> {
         let mut buffers = RouteBuffers::default();
         let facts = self.facts(&part.request, context, &mut buffers);

@@ -15,8 +15,8 @@ use super::limits::Limits;
 use super::request::Facts;
 
 impl Limit {
-    /// As [`Limit::charge`], for a check. A free one has no charge if it lacks a value of the key,
-    /// or if its key or quota depends on an unclear one.
+    /// As [`Limit::charge`], for a check. A free request gets no charge if it lacks a value of the
+    /// key, or if its key or quota depends on an [`Unclear`] value.
     pub(super) fn checked_charge(
         &self,
         facts: &Facts<'_>,

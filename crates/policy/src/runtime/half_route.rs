@@ -9,7 +9,7 @@ use super::charge::Context;
 use super::handle::Handle;
 use super::key::KeyPart;
 use super::limit::Limit;
-use super::partly_known::{PartlyKnown, Unknown};
+use super::partly_known::{PartlyKnown, Truth, Unknown};
 use super::request::{METHOD_SLOT, PATH_SLOT, Request, ValueProblem};
 use super::resolve::RequestPart;
 use super::rules::RuleScope;
@@ -42,31 +42,32 @@ impl Handle {
         };
         let half = PartlyKnown { handle: self, facts: &facts, unknown };
 
-        let answering = self.rules.rule_for(&facts).ok()?.map(usize::from);
+        let rule_for_empty_value = self.rules.rule_for(&facts).ok()?.map(usize::from);
         for (index, RuleScope { when, unless }) in self.rules.scopes.iter().enumerate() {
             let denies = self.rules[index].effect == RuleEffect::Deny;
             match half.matches_unless(when.as_ref(), unless) {
-                Some(true) => return Some(Vec::new()),
+                Truth::Yes => return Some(Vec::new()),
                 // The request must neither evade a denial, nor bypass the limits by the empty
                 // value.
-                None if denies || answering == Some(index) => return None,
-                Some(false) | None => {}
+                Truth::Maybe if denies || rule_for_empty_value == Some(index) => return None,
+                Truth::No | Truth::Maybe => {}
             }
         }
 
         let mut found = Vec::new();
         for (limit, index) in self.limits.iter().zip(0..) {
             let applies = match part.limits {
-                Some(named) => Some(named.contains(&index)),
-                None if limit.chain.is_fallback => Some(false),
+                Some(named) => Truth::from(named.contains(&index)),
+                None if limit.chain.is_fallback => Truth::No,
                 None => half.applies(limit),
             };
-            if applies == Some(false) {
+            if applies == Truth::No {
                 continue;
             }
 
-            let needs_other_half =
-                applies.is_none() || half.has_open_routes(limit) || is_in_key(&half, limit);
+            let needs_other_half = applies == Truth::Maybe
+                || half.has_uncertain_routes(limit)
+                || is_in_key(&half, limit);
             if !needs_other_half {
                 found.push(index);
             } else if limit.mode_despite(ValueProblem::Missing, &facts, context) == Mode::Enforce {
@@ -83,6 +84,6 @@ fn is_in_key(half: &PartlyKnown<'_>, limit: &Limit) -> bool {
         KeyPart::Endpoint => true,
         KeyPart::Method => matches!(half.unknown, Unknown::Method(_)),
         KeyPart::Path => matches!(half.unknown, Unknown::Path(_)),
-        part => part.sets().into_iter().any(|set| half.is_set_open(set)),
+        part => part.sets().into_iter().any(|set| half.is_set_uncertain(set)),
     })
 }

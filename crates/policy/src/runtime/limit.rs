@@ -78,14 +78,15 @@ pub struct Charging {
     pub(crate) unsettled: Unsettled,
     /// How long a denied request is told to wait, for kinds where time alone frees nothing.
     pub(crate) retry_after: Option<Nanos>,
-    /// How long a request may wait for its turn at a bucket.
+    /// How long a request may wait for its [turn](tollkeeper_engine::turn) at a bucket.
     pub delay: Option<Nanos>,
 }
 
 /// Where a limit stands in a [chain](tollkeeper_engine::chain).
 #[derive(Clone)]
 pub struct ChainRole {
-    /// Whether it is a link of a split chain, or a balance alone.
+    /// Whether its chain may [split a cost](tollkeeper_engine::payment) among its links. A prepaid
+    /// balance without a chain counts as such a link, too.
     pub is_split: bool,
     /// The [number](Limit::number) of the limit that pays if this one lacks the units.
     pub(crate) otherwise: Option<u16>,
@@ -106,7 +107,7 @@ pub struct Alerts {
     pub low: Option<u64>,
 }
 
-/// How long a limit keeps totals.
+/// How long a limit keeps [totals](tollkeeper_engine::totals).
 #[derive(Clone)]
 pub struct Retention {
     /// For how long its totals are kept after their windows have ended. See also
@@ -237,7 +238,8 @@ impl Charging {
         self.on == ChargeOn::PastUse
     }
 
-    /// Whether only reports charge it.
+    /// Whether only reports charge it. In a *report*, a caller says how a request has ended after
+    /// it was answered: that a login has failed, for example.
     pub fn counts_reports(&self) -> bool {
         self.on == ChargeOn::Report
     }

@@ -5,8 +5,8 @@ use tollkeeper_engine::time::Nanos;
 use tollkeeper_engine::turn::MaxDelay;
 
 use super::bit_set::BitSet;
+use super::deref_to_slice::deref_to_slice;
 use super::limit::Limit;
-use super::list::reads_as_slice;
 use super::request::{Facts, LimitLookup};
 
 /// All limits that may apply to the requests of a handle, ordered by name and window.
@@ -103,7 +103,7 @@ impl Limits {
     }
 }
 
-reads_as_slice!(Limits, Limit);
+deref_to_slice!(Limits, Limit);
 
 impl LimitLookup for Limits {
     fn any_is_for(&self, numbers: &BitSet, facts: &Facts<'_>) -> bool {

@@ -121,7 +121,7 @@ impl Pattern {
             Self::Equal(known) => bytes_equal(known, value),
             Self::Glob(pieces) => glob(pieces, value),
             Self::Net(net) => is_within(net, value),
-            Self::Range(range) => range.holds(value),
+            Self::Range(range) => range.matches(value),
             Self::Regex(regex) => regex.is_found_in(value),
         }
     }

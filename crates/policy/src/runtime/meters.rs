@@ -2,7 +2,7 @@
 
 use crate::text::document::REQUESTS;
 
-use super::list::reads_as_slice;
+use super::deref_to_slice::deref_to_slice;
 
 /// The names of the meters that a request may bring amounts of, in the order of those amounts.
 #[derive(Clone)]
@@ -45,4 +45,4 @@ impl Meters {
     }
 }
 
-reads_as_slice!(Meters, Box<str>);
+deref_to_slice!(Meters, Box<str>);

@@ -47,10 +47,10 @@ pub(crate) mod template;
 
 // A handle and its parts.
 pub(crate) mod accounts;
+mod deref_to_slice;
 pub(crate) mod envoy;
 pub(crate) mod handle;
 pub(crate) mod limits;
-mod list;
 pub(crate) mod meters;
 pub(crate) mod prepared;
 pub(crate) mod route_index;
@@ -67,7 +67,6 @@ mod descriptors;
 pub(crate) mod facts;
 mod free;
 mod half_route;
-mod kept;
 pub(crate) mod name;
 mod partly_known;
 mod payments;
@@ -76,12 +75,13 @@ mod problems;
 pub(crate) mod render;
 pub(crate) mod reserve;
 pub(crate) mod resolve;
+mod totals;
 
 // What operators ask a handle.
 mod customer;
+pub(crate) mod denying_rules;
 pub(crate) mod explain;
 pub(crate) mod liveness;
-pub(crate) mod partial;
 pub(crate) mod roles;
 pub(crate) mod running;
 pub(crate) mod subject;

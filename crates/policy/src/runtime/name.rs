@@ -84,7 +84,7 @@ pub(crate) fn shown_parts(per: &[KeyPart], is_logged: impl Fn(usize) -> bool) ->
     shown
 }
 
-/// What the totals of one customer take at most.
+/// The most memory that the [totals](tollkeeper_engine::totals) of one customer take.
 #[derive(Clone, Copy, Debug)]
 pub struct KeptSize {
     /// How many there are.
@@ -94,7 +94,7 @@ pub struct KeptSize {
 }
 
 impl Limit {
-    /// What it keeps for each customer, if it has `keep`.
+    /// What it keeps for each customer in [totals](tollkeeper_engine::totals), if it has `keep`.
     pub fn kept_size(&self) -> Option<KeptSize> {
         let days = match self.capacity.calendar.as_ref()?.period {
             Period::Day => 1,

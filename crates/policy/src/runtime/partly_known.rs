@@ -1,8 +1,8 @@
 //! Evaluates conditions for a request of which a part is unknown.
 //!
-//! A condition then matches, fails, or is *open*, because it depends on that part. An open clause
-//! leaves its condition open unless the other clauses settle it, as in Kleene's logic. A request of
-//! which all is known does not come here: [`Matcher::matches`] is quicker.
+//! Whether a condition matches is then a [`Truth`] with three values. If one clause may or may not
+//! match, so does its condition, unless the other clauses settle it, as in Kleene's logic. A
+//! request of which all is known does not come here: [`Matcher::matches`] is quicker.
 
 use crate::maxima::SLOTS_MAX;
 
@@ -14,8 +14,20 @@ use super::matcher::{Clause, Matcher};
 use super::request::Facts;
 use super::router::RouteSetId;
 
-/// Whether a condition matches. `None` means that it is open.
-pub(super) type Truth = Option<bool>;
+/// Whether a condition matches a [`PartlyKnown`] request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Truth {
+    Yes,
+    No,
+    /// It depends on what is unknown, as `POST /login` does for `/login` without a method.
+    Maybe,
+}
+
+impl From<bool> for Truth {
+    fn from(matches: bool) -> Self {
+        if matches { Self::Yes } else { Self::No }
+    }
+}
 
 /// The part of a request that is unknown.
 pub(super) enum Unknown {
@@ -48,7 +60,7 @@ impl PartlyKnown<'_> {
 
     /// Whether the request fits `when` and not `unless`. Without `when`, all requests fit.
     pub(super) fn matches_unless(&self, when: Option<&Matcher>, unless: &Matcher) -> Truth {
-        all([when.map_or(Some(true), |when| self.matches(when)), not(self.matches(unless))])
+        all([when.map_or(Truth::Yes, |when| self.matches(when)), not(self.matches(unless))])
     }
 
     pub(super) fn matches(&self, matcher: &Matcher) -> Truth {
@@ -58,7 +70,7 @@ impl PartlyKnown<'_> {
     }
 
     fn passes(&self, clause: &Clause) -> Truth {
-        let is_open = match (clause, &self.unknown) {
+        let is_unknown = match (clause, &self.unknown) {
             (Clause::Routes(sets), _) => return self.is_in(sets),
             (Clause::Limits(numbers), _) => return self.is_for_any(numbers),
             (Clause::Method(_), Unknown::Method(_)) | (Clause::Path(_), Unknown::Path(_)) => true,
@@ -81,12 +93,17 @@ impl PartlyKnown<'_> {
             (Clause::Tier(_) | Clause::LacksTier, _) => self.is_tier_unclear(),
             (Clause::Method(_) | Clause::Path(_) | Clause::Address(..), _) => false,
         };
-        (!is_open).then(|| clause.matches(self.facts))
+        if is_unknown { Truth::Maybe } else { clause.matches(self.facts).into() }
     }
 
     fn is_in(&self, sets: &BitSet) -> Truth {
-        let is_in = |set| has_bit(set, self.facts.matched);
-        any(sets.ids().map(|set| (!self.is_set_open(set)).then(|| is_in(set))))
+        any(sets.ids().map(|set| {
+            if self.is_set_uncertain(set) {
+                Truth::Maybe
+            } else {
+                has_bit(set, self.facts.matched).into()
+            }
+        }))
     }
 
     /// Whether a limit with one of these numbers is for the request. Such limits name no others, so
@@ -94,28 +111,35 @@ impl PartlyKnown<'_> {
     fn is_for_any(&self, numbers: &BitSet) -> Truth {
         let mut named = self.handle.limits.iter().filter(|limit| numbers.has(limit.number));
         match self.unknown {
-            Unknown::Unnamed => None,
-            Unknown::Values(_) if named.clone().any(|limit| self.applies(limit).is_none()) => None,
-            Unknown::Values(_) => Some(named.any(|limit| limit.is_for(self.facts))),
-            Unknown::Method(_) | Unknown::Path(_) => any(named.map(|limit| {
-                let is_open = self.applies(limit)? && self.has_open_routes(limit);
-                (!is_open).then(|| limit.is_for(self.facts))
-            })),
+            Unknown::Unnamed => Truth::Maybe,
+            Unknown::Values(_)
+                if named.clone().any(|limit| self.applies(limit) == Truth::Maybe) =>
+            {
+                Truth::Maybe
+            }
+            Unknown::Values(_) => named.any(|limit| limit.is_for(self.facts)).into(),
+            Unknown::Method(_) | Unknown::Path(_) => {
+                any(named.map(|limit| match self.applies(limit) {
+                    Truth::Maybe => Truth::Maybe,
+                    Truth::Yes if self.has_uncertain_routes(limit) => Truth::Maybe,
+                    Truth::Yes | Truth::No => limit.is_for(self.facts).into(),
+                }))
+            }
         }
     }
 
-    /// Whether the tables of a limit choose by a route set that is open.
-    pub(super) fn has_open_routes(&self, limit: &Limit) -> bool {
+    /// Whether the tables of a limit choose by a route set that the request may or may not be in.
+    pub(super) fn has_uncertain_routes(&self, limit: &Limit) -> bool {
         limit
             .capacity
             .quotas
             .sets()
             .chain(limit.pricing.costs.sets())
-            .any(|set| self.is_set_open(set))
+            .any(|set| self.is_set_uncertain(set))
     }
 
     /// Whether the request may or may not be in a route set.
-    pub(super) fn is_set_open(&self, set: RouteSetId) -> bool {
+    pub(super) fn is_set_uncertain(&self, set: RouteSetId) -> bool {
         match &self.unknown {
             Unknown::Values(_) => false,
             Unknown::Method(sets) | Unknown::Path(sets) => has_bit(set, sets),
@@ -156,16 +180,20 @@ impl PartlyKnown<'_> {
 }
 
 fn not(truth: Truth) -> Truth {
-    truth.map(|matches| !matches)
+    match truth {
+        Truth::Yes => Truth::No,
+        Truth::No => Truth::Yes,
+        Truth::Maybe => Truth::Maybe,
+    }
 }
 
 fn any(each: impl IntoIterator<Item = Truth>) -> Truth {
-    let mut found = Some(false);
+    let mut found = Truth::No;
     for truth in each {
         match truth {
-            Some(true) => return truth,
-            Some(false) => {}
-            None => found = None,
+            Truth::Yes => return truth,
+            Truth::No => {}
+            Truth::Maybe => found = Truth::Maybe,
         }
     }
     found

@@ -1,4 +1,5 @@
-//! What the users of a handle need to know about split chains and prepaid balances.
+//! What the users of a handle need to know about [payments](tollkeeper_engine::payment), which
+//! charge split [chains](tollkeeper_engine::chain) and prepaid balances.
 
 use tollkeeper_engine::charge::{Charge, ChargeOn, Link, Sharing};
 use tollkeeper_engine::decision::Reading;
@@ -26,7 +27,9 @@ impl Limit {
         self.chain.is_split || self.is_prepaid()
     }
 
-    /// How the links of its chain divide a cost. If reports pay, a check brings a past use of 0.
+    /// How the links of its chain divide a cost. If only
+    /// [reports](super::limit::Charging::counts_reports) charge the chain, a check counts as past
+    /// use of 0 units.
     pub(super) fn sharing(&self) -> Sharing {
         if !self.chain.is_split {
             Sharing::Whole
@@ -107,22 +110,25 @@ impl Retention {
 }
 
 impl Limits {
-    /// The first links of kept chains that do not split, although a request may cost several units.
+    /// The first links of chains that have totals and do not split, although a request may cost
+    /// several units.
     pub fn chains_to_split(&self) -> Vec<&str> {
         let mut names = Vec::new();
-        for (index, head) in (0..).zip(self) {
-            let begins_whole_chain =
-                head.chain.otherwise.is_some() && !head.chain.is_fallback && !head.chain.is_split;
+        for (index, first_link) in (0..).zip(self) {
+            let begins_whole_chain = first_link.chain.otherwise.is_some()
+                && !first_link.chain.is_fallback
+                && !first_link.chain.is_split;
             if !begins_whole_chain {
                 continue;
             }
 
             let later = self.iter().filter(|link| self.reaches(&[index], link));
-            let is_kept = later.chain([head]).any(|link| link.retention.listed_keep().is_some());
-            let costs_more = !head.pricing.counts_requests
-                || head.pricing.costs.all().iter().any(|cost| *cost > 1);
-            if is_kept && costs_more {
-                names.push(&*head.name);
+            let has_totals =
+                later.chain([first_link]).any(|link| link.retention.listed_keep().is_some());
+            let costs_more = !first_link.pricing.counts_requests
+                || first_link.pricing.costs.all().iter().any(|cost| *cost > 1);
+            if has_totals && costs_more {
+                names.push(&*first_link.name);
             }
         }
         names.dedup();
@@ -141,7 +147,7 @@ impl Limits {
             return false;
         }
 
-        // Where the same limit comes again, another part of the check begins.
+        // Where the same limit comes again, another request of the check begins.
         let later = limits.iter().zip(readings).skip(position + 1);
         later.take_while(|(index, _)| **index != own).any(|(index, reading)| {
             let link = self.get(usize::from(*index));

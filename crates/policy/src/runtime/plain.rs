@@ -1,4 +1,4 @@
-//! Resolves requests that need nothing but prepared charges. The table in
+//! Resolves requests that need nothing but [prepared charges](super::prepared). The table in
 //! [`charge`](super::charge) compares this with the other ways.
 
 use tollkeeper_engine::charge::Charge;
@@ -51,16 +51,16 @@ impl Handle {
             return None;
         }
 
-        let mut last: Option<(u16, ValuesHash)> = None;
+        let mut last_hashed: Option<(u16, ValuesHash)> = None;
         for (index, prepared) in row.iter().enumerate() {
-            let key = match (prepared.missing, last) {
+            let key = match (prepared.missing, last_hashed) {
                 (Missing::Nothing, _) => Key::NONE,
                 (_, Some((slot, hash))) if slot == prepared.key_slot => prepared.mask.key(hash),
                 _ => {
                     let value = value(prepared.key_slot);
                     let value = value.filter(|value| value.len() <= KEY_VALUE_BYTES_MAX)?;
                     let hash = self.limits.get(index)?.keys.space.hash_one(value);
-                    last = Some((prepared.key_slot, hash));
+                    last_hashed = Some((prepared.key_slot, hash));
                     prepared.mask.key(hash)
                 }
             };

@@ -42,17 +42,35 @@ pub(crate) struct DenialTemplates {
     pub(crate) by_rule: Vec<Option<u16>>,
 }
 
-/// One header of a reply. Of the values that are for a reply, the last one counts. `Some(None)`
-/// leaves the header out.
+/// One header of a reply. If several of its settings apply, `denied` wins over `warned`, and that
+/// wins over `always`. A setting is `None` if the policy does not mention the header there.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplyHeader {
     pub(crate) name: Box<str>,
     /// For every reply.
-    pub(crate) always: Option<Option<Template>>,
+    pub(crate) always: Option<HeaderSetting>,
     /// If a limit warns.
-    pub(crate) warned: Option<Option<Template>>,
+    pub(crate) warned: Option<HeaderSetting>,
     /// If the request is denied.
-    pub(crate) denied: Option<Option<Template>>,
+    pub(crate) denied: Option<HeaderSetting>,
+}
+
+/// What a policy says about a header for one kind of reply.
+#[derive(Clone, Debug)]
+pub(crate) enum HeaderSetting {
+    Send(Template),
+    /// The header is left out, as with `Retry-After = false`.
+    Omit,
+}
+
+impl HeaderSetting {
+    #[inline]
+    fn template(&self) -> Option<&Template> {
+        match self {
+            Self::Send(template) => Some(template),
+            Self::Omit => None,
+        }
+    }
 }
 
 impl ReplyHeader {
@@ -63,7 +81,7 @@ impl ReplyHeader {
     pub(super) fn on(&self, verdict: Verdict, warns: bool) -> Option<&Template> {
         let denied = self.denied.as_ref().filter(|_| verdict == Verdict::Deny);
         let warned = self.warned.as_ref().filter(|_| warns);
-        denied.or(warned).or(self.always.as_ref())?.as_ref()
+        denied.or(warned).or(self.always.as_ref())?.template()
     }
 
     /// Its value on a denial without quantities, if it is the same for all requests. Such a
@@ -90,7 +108,7 @@ impl ReplyTemplates {
         let headers = headers
             .flat_map(|header| [&header.always, &header.warned, &header.denied])
             .flatten()
-            .flatten();
+            .filter_map(HeaderSetting::template);
         let keyed = self.texts.iter().chain([&self.bodies]).flat_map(|keyed| &keyed.templates);
         headers.chain(keyed).flat_map(Template::placeholders).map(|(placeholder, _)| placeholder)
     }

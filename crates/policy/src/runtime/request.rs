@@ -1,4 +1,5 @@
-//! One request, and what a handle finds out about it before it looks at limits.
+//! One request, and what a [`Handle`](super::handle::Handle) finds out about it before it looks at
+//! limits. Attributes are found by their [slots](super::slots::Slots), and not by their names.
 
 use super::bit_set::BitSet;
 use super::identities::{AccountAttribute, Identities};

@@ -13,9 +13,10 @@ use super::handle::Handle;
 use super::limit::Limit;
 use super::request::{BadSlot, Facts, METHOD_SLOT, PATH_SLOT, Request};
 use super::resolved::{Lack, ResolveError, Resolved};
+use super::route_index::Candidate;
 use super::scratch::Scratch;
 
-/// What a request is resolved for.
+/// What a request is resolved for: a check, or a [report](super::limit::Charging::counts_reports).
 #[derive(Clone, Copy)]
 enum Purpose<'a> {
     /// A check on the limits with these indexes.
@@ -117,7 +118,7 @@ impl Handle {
 
         let mut cache = RequestCache::new(calendars);
         let row = self.prepared.of_tier(facts.tier);
-        for (index, has_conditions) in self.routing.limits_of_route(facts.matched) {
+        for Candidate { index, has_conditions } in self.routing.limits_of_route(facts.matched) {
             let Some(limit) = self.limits.get(index) else { break };
             if has_conditions && !limit.scope.includes(&facts) {
                 continue;
@@ -141,7 +142,7 @@ impl Handle {
                     // match it.
                     resolved.unmatched &=
                         limit.mode != Mode::Off && !limit.pricing.is_free_for(&facts);
-                    resolved.is_unbilled |= limit.is_kept_but_off(&facts, context);
+                    resolved.is_unbilled |= limit.may_miss_totals(&facts, context);
                     continue;
                 }
                 Err(ChargeError::Value(bad)) => {
@@ -258,7 +259,7 @@ impl Handle {
                     charges.push(charge);
                     limits.push(index);
                 }
-                Ok(None) => resolved.is_unbilled |= limit.is_kept_but_off(&facts, context),
+                Ok(None) => resolved.is_unbilled |= limit.may_miss_totals(&facts, context),
                 Err(error) => {
                     let lack = without_charge(limit, index, error, &facts, context)?;
                     resolved.lacks = resolved.lacks.or(lack);
@@ -297,7 +298,9 @@ impl Handle {
         }
 
         let status = self.slot("status").map(|slot| slot as u16);
-        limit.flaw_of_report(facts, status).map_or(Ok(None), |flaw| Err(ChargeError::Value(flaw)))
+        limit
+            .bad_slot_of_report(facts, status)
+            .map_or(Ok(None), |bad_slot| Err(ChargeError::Value(bad_slot)))
     }
 }
 

@@ -59,9 +59,9 @@ struct Trial {
 
 impl Counters<'_> {
     /// The known counters of the chain that begins at this position.
-    fn chain_from(&self, head: usize) -> Trial {
+    fn chain_from(&self, first_link: usize) -> Trial {
         let mut trial = Trial::default();
-        let mut next = Some(self.limits[head].number);
+        let mut next = Some(self.limits[first_link].number);
 
         for rank in 0..chain::LINKS_MAX {
             let Some(number) = next.take() else { break };
@@ -72,7 +72,7 @@ impl Counters<'_> {
             for (position, counter) in self.uses.iter().enumerate() {
                 let limit = self.limits[position];
                 if limit.number == number
-                    && is_for_same_route(counter, &self.uses[head])
+                    && is_for_same_route(counter, &self.uses[first_link])
                     && let Ok(charge) = counter.charge
                     && let Some(reading) = self.readings[position]
                 {
@@ -107,6 +107,6 @@ impl Trial {
 }
 
 /// A link with a counter for each route has its own for the route of the first link.
-fn is_for_same_route(counter: &CounterUsage, head: &CounterUsage) -> bool {
-    counter.place == head.place || counter.place.is_none() || head.place.is_none()
+fn is_for_same_route(counter: &CounterUsage, first_link: &CounterUsage) -> bool {
+    counter.place == first_link.place || counter.place.is_none() || first_link.place.is_none()
 }

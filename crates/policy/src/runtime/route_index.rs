@@ -156,7 +156,15 @@ fn change_of(of_sets: &mut Vec<Vec<WordChange>>, set: RouteSetId, word: usize) -
     changes.push_mut(known.unwrap_or(WordChange { word, ..WordChange::default() }))
 }
 
-/// The limits that may apply to one request, by index, and whether each has conditions.
+/// A limit that may apply to a request, as far as its route says.
+pub(crate) struct Candidate {
+    /// Its index among the limits of the handle.
+    pub(crate) index: usize,
+    /// Whether it has further conditions, which the caller must still test.
+    pub(crate) has_conditions: bool,
+}
+
+/// The [`Candidate`]s for one request.
 pub(crate) struct ApplicableLimits<'r> {
     route_index: &'r RouteIndex,
     matched: &'r [u64],
@@ -168,10 +176,10 @@ pub(crate) struct ApplicableLimits<'r> {
 }
 
 impl Iterator for ApplicableLimits<'_> {
-    type Item = (usize, bool);
+    type Item = Candidate;
 
     #[inline]
-    fn next(&mut self) -> Option<(usize, bool)> {
+    fn next(&mut self) -> Option<Candidate> {
         while self.left == 0 {
             self.word += 1;
             if self.word >= self.route_index.anywhere.len() {
@@ -183,7 +191,10 @@ impl Iterator for ApplicableLimits<'_> {
 
         let bit = self.left.trailing_zeros() as usize;
         self.left &= self.left - 1;
-        Some((self.word * 64 + bit, self.conditional >> bit & 1 == 1))
+        Some(Candidate {
+            index: self.word * 64 + bit,
+            has_conditions: self.conditional >> bit & 1 == 1,
+        })
     }
 }
 
@@ -235,7 +246,7 @@ mod tests {
                 let values = vec![Some(user.as_bytes()); handle.slots().len()];
                 let request = Request { values: &values, costs: &[] };
                 let facts = Facts { matched: &matched, ..handle.unrouted(&request) };
-                let fits = |(index, has_conditions): (usize, bool)| {
+                let fits = |super::Candidate { index, has_conditions }| {
                     let is_for_it = !has_conditions || handle.limits[index].scope.includes(&facts);
                     is_for_it.then_some(index)
                 };

@@ -215,24 +215,36 @@ impl Router {
     }
 
     /// Sets one bit in `found` for each route set with a route that relates to this one. `found`
-    /// must have [`Router::words`]. Each node on the way is one of the `steps` of compiling the
-    /// policy. Once these exceed [`STEPS_MAX`], the result is incomplete.
+    /// must have [`Router::words`]. Each node on the way adds to `spent_steps`, the work of
+    /// compiling the policy so far. Once that exceeds [`STEPS_MAX`], the result is incomplete.
     pub(crate) fn related(
         &self,
         route: &Route,
         relation: Relation,
-        steps: &mut u64,
+        spent_steps: &mut u64,
         found: &mut [u64],
     ) {
-        let method = route.method.as_ref().map(|method| self.index_of(method.as_bytes()));
-        let also = match (route.method.as_deref(), relation) {
+        let method = match &route.method {
+            Some(name) => {
+                self.index_of(name.as_bytes()).map_or(GivenMethod::Unlisted, GivenMethod::Listed)
+            }
+            None => GivenMethod::Any,
+        };
+        let paired_method = match (route.method.as_deref(), relation) {
             (Some("HEAD"), _) => self.index_of(b"GET"),
             (Some("GET"), Relation::Overlaps) => self.index_of(b"HEAD"),
             _ => None,
         };
 
-        let mut search =
-            Search { router: self, relation, method, also, rest: route.rest, steps, found };
+        let mut search = Search {
+            router: self,
+            relation,
+            method,
+            paired_method,
+            ends_in_wildcard: route.rest,
+            spent_steps,
+            found,
+        };
         search.visit(0, &route.segments);
     }
 
@@ -266,25 +278,35 @@ impl Router {
     }
 }
 
+/// The method of the route with which a [`Search`] compares the others.
+#[derive(Clone, Copy)]
+enum GivenMethod {
+    /// The route names no method, so it matches all.
+    Any,
+    /// The method with this index in [`Router::methods`].
+    Listed(u16),
+    /// A method that no route in the tree names.
+    Unlisted,
+}
+
 /// Searches the tree for routes that relate to one route.
 struct Search<'r> {
     router: &'r Router,
     relation: Relation,
-    /// The method of the given route, if it has one, by its index in [`Router::methods`].
-    method: Option<Option<u16>>,
+    method: GivenMethod,
     /// Another method that relates to it, since `GET` matches `HEAD` too.
-    also: Option<u16>,
+    paired_method: Option<u16>,
     /// Whether the given route ends in `*`.
-    rest: bool,
-    steps: &'r mut u64,
+    ends_in_wildcard: bool,
+    spent_steps: &'r mut u64,
     found: &'r mut [u64],
 }
 
 impl Search<'_> {
     /// Visits a node that fits the segments so far. `segments` are those that follow.
     fn visit(&mut self, node: u32, segments: &[PathSegment]) {
-        *self.steps += 1;
-        if *self.steps > STEPS_MAX {
+        *self.spent_steps += 1;
+        if *self.spent_steps > STEPS_MAX {
             return;
         }
 
@@ -293,12 +315,15 @@ impl Search<'_> {
         let overlaps = self.relation == Relation::Overlaps;
 
         // Only a route that ends in `*`, too, covers one that does.
-        let reaches_ends = segments.is_empty() && (overlaps || !self.rest);
+        let reaches_ends = segments.is_empty() && (overlaps || !self.ends_in_wildcard);
         let ends = if reaches_ends { &*node.ends } else { &[] };
         for end in node.rests.iter().chain(ends) {
-            let is_related = end.method.is_none()
-                || end.method == self.also
-                || self.method.map_or(overlaps, |method| method == end.method);
+            let is_related = match self.method {
+                _ if end.method.is_none() || end.method == self.paired_method => true,
+                GivenMethod::Any => overlaps,
+                GivenMethod::Listed(index) => end.method == Some(index),
+                GivenMethod::Unlisted => false,
+            };
             if is_related {
                 set_bit(end.set, self.found);
             }
@@ -306,7 +331,7 @@ impl Search<'_> {
 
         let (next, after) = match segments.split_first() {
             Some((next, after)) => (Some(next), after),
-            None if self.rest && overlaps => (None, segments),
+            None if self.ends_in_wildcard && overlaps => (None, segments),
             None => return,
         };
 
@@ -318,7 +343,7 @@ impl Search<'_> {
             for (literal, child) in &node.literals {
                 match next {
                     Some(PathSegment::Template(own, _)) if !own.matches(literal) => {
-                        *self.steps += 1
+                        *self.spent_steps += 1
                     }
                     _ => self.visit(*child, after),
                 }
@@ -326,7 +351,7 @@ impl Search<'_> {
         }
 
         for (template, child) in &node.templates {
-            *self.steps += TEMPLATE_STEPS;
+            *self.spent_steps += TEMPLATE_STEPS;
             let is_related = match next {
                 Some(PathSegment::Literal(literal)) => template.matches(literal),
                 Some(PathSegment::Template(own, _)) if overlaps => template.overlap(own).is_some(),

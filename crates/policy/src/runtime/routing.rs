@@ -7,7 +7,7 @@ use crate::path::{normalize, normalize_method};
 use super::bit_set::BitSet;
 use super::key::write_endpoint;
 use super::regex::Case;
-use super::route_index::RouteIndex;
+use super::route_index::{Candidate, RouteIndex};
 use super::router::Router;
 
 /// Leads from the route of a request to the limits that may apply to it.
@@ -42,13 +42,12 @@ impl Routing {
         endpoint
     }
 
-    /// The indexes of the limits that may apply to a request in these route sets, and whether each
-    /// has further conditions.
+    /// The limits that may apply to a request in these route sets.
     #[inline(always)]
     pub(super) fn limits_of_route<'a>(
         &'a self,
         matched: &'a [u64],
-    ) -> impl Iterator<Item = (usize, bool)> {
+    ) -> impl Iterator<Item = Candidate> {
         match self.router {
             Some(_) => self.index.limits(matched),
             None => self.index.limits_of_known(matched),

@@ -8,7 +8,7 @@ use tollkeeper_engine::time::Now;
 use crate::text::words::RuleEffect;
 
 use super::address;
-use super::list::reads_as_slice;
+use super::deref_to_slice::deref_to_slice;
 use super::matcher::Matcher;
 use super::request::{Facts, ValueProblem};
 use super::resolved::{ResolveError, Resolved};
@@ -104,7 +104,7 @@ impl Rules {
     }
 }
 
-reads_as_slice!(Rules, Rule);
+deref_to_slice!(Rules, Rule);
 
 /// A rule that answers a request before any limit is looked at.
 #[derive(Clone, Debug, PartialEq, Eq)]

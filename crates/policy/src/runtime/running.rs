@@ -39,7 +39,7 @@ pub struct RunningWindow {
     window: ProratedWindow,
     earlier: Option<Transition>,
     /// The record of a transition, without its text.
-    blank: Identity,
+    blank_record: Identity,
 }
 
 impl RunningWindow {
@@ -53,14 +53,15 @@ impl RunningWindow {
         self.earlier.map(|earlier| earlier.ends_at)
     }
 
-    /// The record for an account whose last window with usage ends at this second.
+    /// The record of the transition for an account whose last window with usage ends at this
+    /// second. It is stored as an [`Identity`], with its text in the place of the tier.
     pub fn record(&self, used_until: u32) -> Identity {
         let transition = if used_until > self.window.at.opens_at {
             Transition::after(self.window)
         } else {
             Transition::since(used_until)
         };
-        let mut record = self.blank.clone();
+        let mut record = self.blank_record.clone();
         record.account.tier = Some(transition.encode().into());
         record
     }
@@ -105,8 +106,9 @@ impl Handle {
                 limit.capacity.calendar.as_ref().filter(|found| found.reads(attribute.slot));
             let Some(calendar) = calendar else { continue };
 
-            let is_same =
-                |known: &RunningWindow| known.blank.attribute == calendar.identity_index_name;
+            let is_same = |known: &RunningWindow| {
+                known.blank_record.attribute == calendar.identity_index_name
+            };
             if !all.iter().any(is_same) {
                 all.extend(self.running_window(calendar, &facts, context, &mut scratch.calendars));
             }
@@ -134,7 +136,7 @@ impl Handle {
 
         let earlier = calendar.values(facts).ok()?.transition;
         let attribute = facts.recorded?.attribute(calendar.main_slot()?)?;
-        let blank = Identity {
+        let blank_record = Identity {
             api: self.api.clone(),
             attribute: calendar.identity_index_name.clone(),
             value: attribute.hasher.hash(facts.account?).into(),
@@ -148,7 +150,7 @@ impl Handle {
             unreadable: Vec::new(),
             window,
             earlier: earlier.and_then(|text| Transition::decode(text, seconds_of(now))),
-            blank,
+            blank_record,
         })
     }
 

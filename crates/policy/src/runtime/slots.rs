@@ -4,8 +4,8 @@ use alloc::borrow::Cow;
 
 use crate::text::attribute::{AttributeText, Origin};
 
+use super::deref_to_slice::deref_to_slice;
 use super::limit::Limit;
-use super::list::reads_as_slice;
 
 /// The attributes that a request brings. A *slot* is the position of one among its values.
 #[derive(Clone)]
@@ -76,7 +76,7 @@ impl Slots {
     }
 }
 
-reads_as_slice!(Slots, AttributeSlot);
+deref_to_slice!(Slots, AttributeSlot);
 
 /// One attribute that a request brings.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -49,7 +49,8 @@ pub struct Subject {
     limit: u16,
     tier: Option<u16>,
     hash: [u64; 2],
-    /// The quota of its request, if the tier alone does not say which it is.
+    /// The quota of its request, as [`Quota::words`](tollkeeper_engine::quota::Quota::words)
+    /// encodes it. `None` if the tier alone says which it is, or if an override has set it.
     quota: Option<(u8, [u64; 3])>,
     /// For each entry of `per`, a length byte and then the value. The length is 0 if the value is
     /// secret or does not fit. This is one buffer of 72 bytes. It is nested because serde supports

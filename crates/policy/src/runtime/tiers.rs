@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::bytes::bytes_equal;
-use super::list::reads_as_slice;
+use super::deref_to_slice::deref_to_slice;
 use super::request::Request;
 
 /// The tiers of an API.
@@ -31,7 +31,7 @@ impl Tiers {
     }
 }
 
-reads_as_slice!(Tiers, Tier);
+deref_to_slice!(Tiers, Tier);
 
 /// A customer plan.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -15,8 +15,8 @@
 use tollkeeper_engine::kinds::{Boundaries, Calendar, UNLIMITED};
 use tollkeeper_engine::quota::{Quota, UNITS_MAX};
 
-/// A counter cannot tell windows apart that open within so many seconds. So a shorter one joins the
-/// next.
+/// A counter cannot tell two windows apart if they open within so many seconds of each other. So a
+/// window that would be shorter is joined with the next one.
 const WINDOW_SECONDS_MIN: u32 = 20 * 3600;
 
 /// A node may be so many seconds behind the one that has recorded a transition.
@@ -65,13 +65,13 @@ pub(crate) struct Transition {
 }
 
 impl Transition {
-    /// One that lets a window run to its end.
+    /// A transition that lets a window run to its end.
     pub(crate) fn after(window: ProratedWindow) -> Self {
         let Boundaries { opens_at, ends_at, .. } = window.at;
         Self { opens_at, ends_at, whole_seconds: window.whole_seconds }
     }
 
-    /// One whose last window is over, so that only its end counts.
+    /// A transition whose last window is over, so that only its end counts.
     pub(crate) fn since(second: u32) -> Self {
         Self { opens_at: second, ends_at: second, whole_seconds: 0 }
     }

@@ -260,7 +260,7 @@ fn find_entry<'t>(
 fn in_ranges(ranges: &[(NumberRange, usize)], value: &[u8]) -> Option<usize> {
     let number = whole_number(value)?;
     let (range, entry) = ranges.get(ranges.partition_point(|(range, _)| range.max < number))?;
-    range.has(number).then_some(*entry)
+    range.contains(number).then_some(*entry)
 }
 
 impl Choice {

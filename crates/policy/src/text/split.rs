@@ -92,8 +92,8 @@ fn chains(limits: &[LimitText]) -> Vec<Vec<usize>> {
     let fallbacks: BTreeSet<usize> = next.iter().flatten().copied().collect();
 
     let mut all = Vec::new();
-    for head in (0..limits.len()).filter(|index| !fallbacks.contains(index)) {
-        let links = core::iter::successors(Some(head), |index| next[*index]);
+    for first_link in (0..limits.len()).filter(|index| !fallbacks.contains(index)) {
+        let links = core::iter::successors(Some(first_link), |index| next[*index]);
         all.push(links.take(LINKS_MAX.into()).collect());
     }
     all
@@ -115,10 +115,10 @@ fn check_split_key(links: &[&LimitText], errors: &mut Errors) {
 
 /// The terms of a chain, if it splits. Reports the links that do not meet them.
 fn terms_of(links: &[&LimitText], errors: &mut Errors) -> Option<ChainTerms> {
-    let head = links[0];
-    let splits = match head.otherwise {
-        Some(_) => head.payment.split_at.is_some(),
-        None => head.kind == Kind::Prepaid,
+    let first_link = links[0];
+    let splits = match first_link.otherwise {
+        Some(_) => first_link.payment.split_at.is_some(),
+        None => first_link.kind == Kind::Prepaid,
     };
     if !splits {
         return None;
@@ -127,16 +127,16 @@ fn terms_of(links: &[&LimitText], errors: &mut Errors) -> Option<ChainTerms> {
     let window = links.iter().copied().find_map(ChainWindow::of_limit);
     let terms = ChainTerms {
         window: window.unwrap_or(ChainWindow::MONTH_IN_UTC),
-        charge: if head.charge.is_afterwards() { head.charge } else { ChargeOn::Allow },
+        charge: if first_link.charge.is_afterwards() { first_link.charge } else { ChargeOn::Allow },
         unsettled: links.iter().find_map(|link| link.unsettled).unwrap_or(Unsettled::Kept),
     };
     for link in links {
-        check_link(link, head, &terms, errors);
+        check_link(link, first_link, &terms, errors);
     }
     Some(terms)
 }
 
-fn check_link(link: &LimitText, head: &LimitText, terms: &ChainTerms, errors: &mut Errors) {
+fn check_link(link: &LimitText, first_link: &LimitText, terms: &ChainTerms, errors: &mut Errors) {
     const SAME: &str = "write the same in all links, so that their units are interchangeable";
     let window = ChainWindow::of_limit(link);
     let is_calendar = link.kind == Kind::Calendar;
@@ -147,15 +147,15 @@ fn check_link(link: &LimitText, head: &LimitText, terms: &ChainTerms, errors: &m
         ("it does not have exactly one window", "give it one period, and some quota above 0")
     } else if window.is_some_and(|window| window != terms.window) {
         ("it has another window, `tz` or `anchor`", SAME)
-    } else if !link.has_per_of(head) {
+    } else if !link.has_per_of(first_link) {
         ("it has another `per`", SAME)
-    } else if !are_same_costs(&link.costs, &head.costs) {
+    } else if !are_same_costs(&link.costs, &first_link.costs) {
         ("it has another `cost`", SAME)
     } else if link.unsettled.is_some_and(|unsettled| unsettled != terms.unsettled) {
         ("it has another `unsettled`", "write it once: it holds for the whole chain")
     } else if link.charge == ChargeOn::PastUse && terms.charge != ChargeOn::PastUse {
         ("it makes debt, and the first link does not", "move `charge` to the first link")
-    } else if link.charge == ChargeOn::Report && !has_same_reports(link, head) {
+    } else if link.charge == ChargeOn::Report && !has_same_reports(link, first_link) {
         ("it counts other reports than the first link", "write `charge` once, on the first link")
     } else if is_calendar && link.clears.is_some() {
         ("it has `clear`", "remove `clear`: a report must not erase what a link has paid")
@@ -164,18 +164,18 @@ fn check_link(link: &LimitText, head: &LimitText, terms: &ChainTerms, errors: &m
     };
     let message = format!(
         "limit `{}` cannot be in the split chain of `{}`: {why}",
-        link.name.value, head.name.value
+        link.name.value, first_link.name.value
     );
     errors.push_with_help(ErrorCode::Misplaced, link.name.span, message, help);
 }
 
 /// Whether a link that counts reports only repeats what the first link says.
-fn has_same_reports(link: &LimitText, head: &LimitText) -> bool {
-    if link.name.value == head.name.value {
+fn has_same_reports(link: &LimitText, first_link: &LimitText) -> bool {
+    if link.name.value == first_link.name.value {
         return true;
     }
-    match (&link.reports, &head.reports) {
-        (None, None) => head.charge == ChargeOn::Report,
+    match (&link.reports, &first_link.reports) {
+        (None, None) => first_link.charge == ChargeOn::Report,
         (Some(own), Some(first)) => {
             own.len() == first.len()
                 && own.iter().zip(first).all(|(own, first)| {

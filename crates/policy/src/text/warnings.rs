@@ -181,7 +181,7 @@ pub(super) fn check_lockouts(limits: &[LimitText], errors: &mut Errors) {
     }
 }
 
-/// Warns of a kept limit whose totals would not say whose they are.
+/// Warns of a limit with `keep` whose totals would not say whose they are.
 pub(super) fn check_kept_names(api: &ApiText, errors: &mut Errors) {
     for limit in api.limits.iter().filter(|limit| limit.keep.is_some()) {
         for part in limit.per.iter().filter(|part| !is_always_named(part) && !api.logs(part)) {

@@ -159,13 +159,17 @@ fn agreed(handle: &Handle, requests: &[Vec<Value>], holds: impl Fn(&Facts<'_>) -
         holds(&handle.facts(&Request { values, costs: &[] }, &NOW, &mut buffers).unwrap())
     });
     let first = each.next().unwrap();
-    each.all(|other| other == first).then_some(first)
+    if each.all(|other| other == first) { first.into() } else { Truth::Maybe }
 }
 
 /// The least and the most that a matcher can be if each open clause may hold or fail by itself.
 fn bounds(matcher: &Matcher, truth: impl Fn(&Clause) -> Truth) -> [bool; 2] {
     [false, true].map(|if_open| {
-        let passes = |clause: &Clause| truth(clause).unwrap_or(if_open);
+        let passes = |clause: &Clause| match truth(clause) {
+            Truth::Yes => true,
+            Truth::No => false,
+            Truth::Maybe => if_open,
+        };
         passes(&Clause::Routes(matcher.sets.clone()))
             || matcher.conditions.iter().any(|condition| condition.clauses.iter().all(passes))
     })
@@ -207,16 +211,16 @@ fn a_partly_known_request_gets_what_all_its_completions_agree_on() {
         let (found, all) = (case.evaluate(handle, &when, &unless), case.completions(handle));
 
         let exact = agreed(handle, &all, |facts| when.matches(facts) && !unless.matches(facts));
-        prop_assert!(found.is_none() || found == exact, "{found:?}, but {exact:?}");
+        prop_assert!(found == Truth::Maybe || found == exact, "{found:?}, but {exact:?}");
 
         let truth = |clause: &Clause| {
-            agreed(handle, &all, |facts| clause.matches(facts))
-                .filter(|_| !case.may_leave_open(clause))
+            let agreed = agreed(handle, &all, |facts| clause.matches(facts));
+            if case.may_leave_open(clause) { Truth::Maybe } else { agreed }
         };
         let ([surely, maybe], [surely_not, maybe_not]) =
             (bounds(&when, truth), bounds(&unless, truth));
         let is_settled = (surely && !maybe_not) || !maybe || surely_not;
-        prop_assert!(found.is_some() || !is_settled, "open, but {exact:?}");
+        prop_assert!(found != Truth::Maybe || !is_settled, "open, but {exact:?}");
         Ok(())
     });
     law.unwrap();

@@ -1,11 +1,12 @@
-//! What follows from a part of a request. An operator names a customer, and the customer's requests
-//! may have any route and any other attribute.
+//! Finds the [rules](super::rules::Rule) that deny a customer. An operator names only some
+//! attributes, such as `user=ann`. The customer's requests may have any route and any other
+//! attribute, so they are only [`PartlyKnown`].
 
 use crate::text::words::RuleEffect;
 
 use super::charge::Context;
 use super::handle::Handle;
-use super::partly_known::{PartlyKnown, Unknown};
+use super::partly_known::{PartlyKnown, Truth, Unknown};
 use super::request::{METHOD_SLOT, PATH_SLOT, Request};
 use super::rules::RuleScope;
 use super::scratch::Scratch;
@@ -35,10 +36,10 @@ impl Handle {
         let mut some = Vec::new();
         for (rule, RuleScope { when, unless }) in self.rules.iter().zip(&self.rules.scopes) {
             match (rule.effect, customer.matches_unless(when.as_ref(), unless)) {
-                (RuleEffect::Deny, Some(true)) => {
+                (RuleEffect::Deny, Truth::Yes) => {
                     return DenyingRules { all: Some(rule.title()), some: Vec::new() };
                 }
-                (RuleEffect::Deny, None) => some.push(rule.title()),
+                (RuleEffect::Deny, Truth::Maybe) => some.push(rule.title()),
                 _ => {}
             }
         }

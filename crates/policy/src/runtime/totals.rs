@@ -1,5 +1,6 @@
-//! What totals need to know of a limit with `keep`, besides its charges and the names of its
-//! customers.
+//! Finds the [totals](tollkeeper_engine::totals) that a request concerns in unusual cases: when a
+//! limit is off or blocked, or is cut off from its [chain](tollkeeper_engine::chain). A limit has
+//! totals if its [`Retention`](super::limit::Retention) has `keep`.
 
 use tollkeeper_engine::kinds::UNLIMITED;
 use tollkeeper_engine::quota::Quota;
@@ -19,7 +20,7 @@ use super::scratch::Scratch;
 impl Limit {
     /// Whether it keeps totals or falls back on a limit that may, and is off for a request.
     #[inline]
-    pub(super) fn is_kept_but_off(&self, facts: &Facts<'_>, context: &Context<'_>) -> bool {
+    pub(super) fn may_miss_totals(&self, facts: &Facts<'_>, context: &Context<'_>) -> bool {
         (self.retention.keep.is_some() || self.chain.otherwise.is_some())
             && self.mode_for(facts, context) == Mode::Off
     }
@@ -52,8 +53,9 @@ impl Handle {
             || identities.find(&slots.accounts, account).is_some()
     }
 
-    /// A quota that counts a request in its window of a kept limit, and never denies. `block` and 0
-    /// have no windows, so this stands in for them when units were served already.
+    /// A quota that counts a request in the right window of a limit with totals, and never denies.
+    /// The quotas `block` and 0 have no windows, so this stands in for them when units were served
+    /// already.
     #[cold]
     pub fn counting_quota(
         &self,
@@ -80,8 +82,9 @@ impl Handle {
         Quota::calendar(UNLIMITED, calendar.period, window).ok()
     }
 
-    /// A kept link that may have paid for an earlier request like this one, and that an override
-    /// has since cut off from its chain. `reached` has the limits that the request has now.
+    /// A link with totals that may have paid for an earlier request like this one, and that an
+    /// override has since cut off from its chain. `reached` has the limits that the request has
+    /// now.
     #[cold]
     pub fn unreached_payer(
         &self,
@@ -91,8 +94,8 @@ impl Handle {
         scratch: &mut Scratch,
     ) -> Option<u16> {
         let facts = self.facts(request, context, &mut scratch.route).ok()?;
-        let heads = self.limits.iter().filter(|limit| !limit.chain.is_fallback);
-        let mut links: Vec<&Limit> = heads.filter(|head| head.could_pay(&facts)).collect();
+        let first_links = self.limits.iter().filter(|limit| !limit.chain.is_fallback);
+        let mut links: Vec<&Limit> = first_links.filter(|link| link.could_pay(&facts)).collect();
 
         while let Some(link) = links.pop() {
             for (index, next) in
@@ -126,7 +129,7 @@ impl Handle {
                 None => !limit.chain.is_fallback && limit.is_for(&facts),
             };
             if is_asked
-                && limit.is_kept_but_off(&facts, context)
+                && limit.may_miss_totals(&facts, context)
                 && !limit.pricing.is_free_for(&facts)
             {
                 off.push(index);

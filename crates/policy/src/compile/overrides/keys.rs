@@ -1,0 +1,242 @@
+//! Finds the keys that an override is for, from the attributes that an operator has written.
+//!
+//! Values get the normal form that they have in requests. One override may mean several keys: for
+//! a limit with `per = ["account", "route"]`, `account=a1` means one key for each of its routes.
+
+use core::cmp::Reverse;
+
+use tollkeeper_engine::key::ValuesHash;
+
+use crate::maxima::{KEY_ATTRIBUTES_MAX, OVERRIDE_COUNTERS_MAX};
+use crate::path::normalize;
+use crate::runtime::address::{self, IpNetwork, KEY_BYTES, TEXT_BYTES};
+use crate::runtime::bytes::lossy_text;
+use crate::runtime::entries::Entries;
+use crate::runtime::handle::Handle;
+use crate::runtime::key::{self, KeyPart, NetworkPart, attribute_in, is_called};
+use crate::runtime::limit::Limit;
+use crate::runtime::subject::{HASH, parse_hash};
+
+use super::error::OverrideError;
+
+/// One key of an override.
+pub(super) struct HashedKey {
+    pub(super) hash: ValuesHash,
+    /// Which of its values stands for a whole network, if one does.
+    pub(super) network: Option<NetworkPart>,
+}
+
+/// Every key that an operator means by these attributes and values, or by a [`HASH`] alone.
+pub(super) fn hashed_keys(
+    handle: &Handle,
+    limit: &Limit,
+    key: &[(&str, &[u8])],
+) -> Result<Vec<HashedKey>, OverrideError> {
+    if let [(HASH, text)] = key {
+        let hash = limit.keys.values_hash([0, parse_hash(text)?]);
+        return Ok(vec![HashedKey { hash, network: None }]);
+    }
+
+    let keys = keys_of(handle, limit, key)?.into_iter();
+    Ok(keys.map(|key| HashedKey { hash: key.hash(limit), network: key.network }).collect())
+}
+
+/// The bytes that a key has for one entry of `per`.
+type Value = Vec<u8>;
+
+/// The values of one key.
+struct KeyValues {
+    values: Vec<Value>,
+    /// The one of them that stands for a network.
+    network: Option<NetworkPart>,
+}
+
+impl KeyValues {
+    fn hash(&self, limit: &Limit) -> ValuesHash {
+        let values: Vec<&[u8]> = self.values.iter().map(Vec::as_slice).collect();
+        key::hash_values(&limit.keys.space, &values)
+    }
+}
+
+/// A network that an override has in place of an address.
+struct GivenNetwork {
+    network: IpNetwork,
+    /// Its position in `per`.
+    position: usize,
+    /// Its position in the override's key.
+    given_at: usize,
+}
+
+/// The first part of a limit's key for which an override gives a network.
+fn find_network(limit: &Limit, key: &[(&str, &[u8])]) -> Option<GivenNetwork> {
+    let mut parts = limit.keys.parts.iter().zip(&limit.keys.names).enumerate();
+    parts.find_map(|(position, (part, name))| {
+        let given_at = key.iter().position(|(known, _)| is_called(name, known))?;
+        let network = IpNetwork::parse(str::from_utf8(key[given_at].1).ok()?)?;
+        let may_be_address = part.is_address() || matches!(part, KeyPart::Slot(_));
+        may_be_address.then_some(GivenNetwork { network, position, given_at })
+    })
+}
+
+/// Every key that the override is for. A network stands for its addresses. It stands for its own
+/// text too, which a gateway may send as the value.
+fn keys_of(
+    handle: &Handle,
+    limit: &Limit,
+    key: &[(&str, &[u8])],
+) -> Result<Vec<KeyValues>, OverrideError> {
+    let Some(GivenNetwork { network, position, given_at }) = find_network(limit, key) else {
+        return keys_as_written(handle, limit, key);
+    };
+
+    let mut all = Vec::new();
+    if let KeyPart::Address { bits, .. } = limit.keys.parts[position] {
+        let prefix_max = if network.address.is_ipv4() { bits.v4 } else { bits.v6 };
+        if network.prefix > prefix_max {
+            return Err(OverrideError::NetworkTooNarrow {
+                limit: limit.name.to_string(),
+                attribute: limit.keys.names[position].to_string(),
+            });
+        }
+    } else {
+        all = keys_as_written(handle, limit, key)?;
+    }
+
+    // An address stands in for the network while the other values are found.
+    let mut key = key.to_vec();
+    let stand_in = network.address.to_string();
+    key[given_at].1 = stand_in.as_bytes();
+
+    let part = NetworkPart { prefix: Reverse(network.prefix), position: position as u8 };
+    for mut values in values_of(handle, limit, &key)? {
+        values[position] =
+            address::key_form(network.address, part.bits(), &mut [0; KEY_BYTES]).to_vec();
+        all.push(KeyValues { values, network: Some(part) });
+    }
+    Ok(all)
+}
+
+fn keys_as_written(
+    handle: &Handle,
+    limit: &Limit,
+    key: &[(&str, &[u8])],
+) -> Result<Vec<KeyValues>, OverrideError> {
+    let all = values_of(handle, limit, key)?.into_iter();
+    Ok(all.map(|values| KeyValues { values, network: None }).collect())
+}
+
+/// The values of every key that has these attributes.
+fn values_of(
+    handle: &Handle,
+    limit: &Limit,
+    key: &[(&str, &[u8])],
+) -> Result<Vec<Vec<Value>>, OverrideError> {
+    let names: Vec<&str> = limit.keys.names.iter().map(|name| &**name).collect();
+    let unknown = key.iter().find(|(given, _)| !names.iter().any(|name| is_called(name, given)));
+    if let Some((odd, _)) = unknown {
+        return Err(OverrideError::UnknownAttribute {
+            limit: limit.name.to_string(),
+            per: limit.keys.names.to_vec(),
+            attribute: (*odd).to_owned(),
+        });
+    }
+
+    debug_assert!(names.len() <= KEY_ATTRIBUTES_MAX);
+    let mut all: Vec<Vec<Value>> = vec![Vec::new()];
+    for (part, name) in limit.keys.parts.iter().zip(names) {
+        let given = key.iter().find(|(known, _)| is_called(name, known)).map(|(_, value)| *value);
+        let values = values_of_part(handle, limit, part, name, given)?;
+        if all.len() * values.len() > OVERRIDE_COUNTERS_MAX {
+            return Err(OverrideError::TooManyCounters {
+                limit: limit.name.to_string(),
+                attribute: name.to_owned(),
+            });
+        }
+
+        let mut longer = Vec::new();
+        for front in &all {
+            for value in &values {
+                longer.push(front.iter().chain([value]).cloned().collect());
+            }
+        }
+        all = longer;
+    }
+    Ok(all)
+}
+
+/// The values that an override means for one entry of `per`: the given one in its normal form, or
+/// else all that the policy lists.
+fn values_of_part(
+    handle: &Handle,
+    limit: &Limit,
+    part: &KeyPart,
+    name: &str,
+    given: Option<&[u8]>,
+) -> Result<Vec<Value>, OverrideError> {
+    let attribute = attribute_in(name);
+
+    let values: Vec<Value> = match (part, given) {
+        (KeyPart::Address { bits, .. }, Some(value)) => {
+            let address = address::parse(value);
+            let address = address
+                .ok_or_else(|| OverrideError::NotAnAddress { attribute: name.to_owned() })?;
+            vec![address::key_form(address, *bits, &mut [0; KEY_BYTES]).to_vec()]
+        }
+        (KeyPart::Ip(_), Some(value)) => {
+            vec![address::usual(value, &mut [0; TEXT_BYTES]).to_vec()]
+        }
+        (KeyPart::Entry(entries), given) => {
+            let normal = given.map(|value| handle.slots.normal_value(attribute, value));
+            entry_names(entries, name, normal.as_deref())?
+        }
+        (KeyPart::Endpoint, Some(value)) => vec![endpoint_of(handle, value)],
+        (KeyPart::Method, Some(value)) => vec![handle.routing.normal_method(value).to_vec()],
+        (KeyPart::Path, Some(value)) => vec![normalize(value, &mut Vec::new()).to_vec()],
+        (_, Some(value)) => {
+            let normal = handle.slots.normal_value(name, value).into_owned();
+            // Only hosts can lack a normal form.
+            if handle.slots.declaration(name).is_some_and(|declared| !declared.is_normal(&normal)) {
+                return Err(OverrideError::NotAHost {
+                    attribute: name.to_owned(),
+                    value: lossy_text(value),
+                });
+            }
+            vec![normal]
+        }
+        (KeyPart::Set(sets), None) => sets.iter().map(|(_, name)| name.to_vec()).collect(),
+        (_, None) => {
+            return Err(OverrideError::MissingAttribute {
+                limit: limit.name.to_string(),
+                per: limit.keys.names.to_vec(),
+                attribute: name.to_owned(),
+            });
+        }
+    };
+    Ok(values)
+}
+
+/// The given entry of a table, or else all entries. It takes only their names, so that an override
+/// never moves to another entry with the policy.
+fn entry_names(
+    entries: &Entries,
+    attribute: &str,
+    given: Option<&[u8]>,
+) -> Result<Vec<Value>, OverrideError> {
+    let all = entries.all();
+    match given {
+        None => Ok(all.into_iter().map(<[u8]>::to_vec).collect()),
+        Some(value) if all.contains(&value) => Ok(vec![value.to_vec()]),
+        Some(value) => Err(OverrideError::UnknownEntry {
+            attribute: attribute.to_owned(),
+            value: lossy_text(value),
+            entries: all.into_iter().map(lossy_text).collect(),
+        }),
+    }
+}
+
+/// The endpoint of a request that is written as `GET /users/7`.
+fn endpoint_of(handle: &Handle, request: &[u8]) -> Vec<u8> {
+    let space = request.iter().position(|byte| *byte == b' ').unwrap_or(0);
+    let (method, path) = request.split_at(space);
+    handle.routing.endpoint(method, path.trim_ascii())
+}
