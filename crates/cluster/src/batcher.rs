@@ -15,12 +15,17 @@
 //!
 //! Proposals *gather* while they wait for others to go into the same entry.
 //!
-//! See also [fences], [rules] and [raw time].
+//! The leader gives each entry its [stamp] and its [rules], and proposes [fences] when only the
+//! time has to move on. Requests of Redis clients go into the log as [records] of their effects.
+//! Offers and the backlog belong to [early replies]. A variable named `raw` has the [raw time].
 //!
 //! [proposals]: crate::Proposals
 //! [fences]: crate::entry::Action::Fence
 //! [rules]: crate::versions
 //! [raw time]: crate::Clocks::raw
+//! [stamp]: crate::batcher::clock
+//! [records]: tollkeeper_engine::store::effects::Record
+//! [early replies]: crate::early
 
 mod clock;
 
@@ -102,7 +107,7 @@ enum Role {
     /// A leader that has not applied an entry of its own term yet, or that no majority answers.
     UnreadyLeader,
     /// A follower of this leader, in this term.
-    Follower(NodeId, u64),
+    Follower { leader: NodeId, term: u64 },
     /// The node knows no leader, or does not hear from it.
     NoLeader,
 }
@@ -203,7 +208,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             if is_timer_due || is_idle {
                 is_idle = is_timer_due && self.is_idle(role) && log.has_capacity_for(0);
                 check_timer.as_mut().reset(match is_idle {
-                    // An offer lasts for two ticks.
+                    // An offer of early replies ends after two ticks, so it must be renewed.
                     true if self.early.is_some() && self.leading.is_some() => tick.fast(),
                     true => tick.slow(),
                     false => after(CHECK_INTERVAL),
@@ -216,7 +221,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                         break;
                     }
                 }
-                Role::Follower(leader, term) => {
+                Role::Follower { leader, term } => {
                     // This node's own leadership is over for good, because a later term has begun.
                     // The other nodes forward their proposals again, to the new leader.
                     self.leading = None;
@@ -242,7 +247,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         self.proposals.stop();
     }
 
-    /// Does one round of a leader's work. `is_timer_due` says that the periodic check is due.
+    /// Does one pass of a leader's work. `is_timer_due` says that the periodic check is due.
     async fn lead(
         &mut self,
         leader: LeaderId,
@@ -258,7 +263,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             self.announce_rules();
         }
 
-        // Proposals that the leader has not taken expire soon, and surely uncharged.
+        // With a full log the leader takes no proposals. They soon time out, and their callers can
+        // be told that nothing was charged.
         let mut has_more = false;
         if log.has_capacity_for(0) {
             self.fill_queue();
@@ -281,7 +287,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     fn has_leader_for_proposals(&self, role: Role) -> bool {
         match role {
             Role::Leader(_) => true,
-            Role::Follower(_, term) => !self.proposals.has_undecided_before(term),
+            Role::Follower { term, .. } => !self.proposals.has_doubts_before(term),
             Role::UnreadyLeader | Role::NoLeader => false,
         }
     }
@@ -313,7 +319,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let metrics = metrics.borrow_watched();
         match metrics.current_leader {
             Some(leader) if leader != self.proposals.node() && self.is_in_contact_with(leader) => {
-                Role::Follower(leader, metrics.current_term)
+                Role::Follower { leader, term: metrics.current_term }
             }
             _ => Role::NoLeader,
         }
@@ -329,7 +335,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
                         && leading.evaluation.is_idle()
                 }) && !self.is_reservation_due(Tick::SLOW)
             }
-            Role::Follower(..) => true,
+            Role::Follower { .. } => true,
             Role::UnreadyLeader | Role::NoLeader => false,
         };
         is_settled && self.proposals.waiting() == 0
@@ -445,7 +451,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     /// have been lost with the old connection. The leader ignores those that it has.
     fn forward(&mut self, leader: NodeId, term: u64) {
         // Pairs with `Inbox::note_reconnected`. If the link reconnects after this line, the frames
-        // below leave a gap. The leader drops them, and the next round starts again.
+        // below leave a gap. The leader drops them, and the next pass starts again.
         let is_reconnected = self.inbox.is_reconnected.swap(false, Ordering::AcqRel);
         let mut last_sequence = match self.forwarding {
             Some(to) if (to.leader, to.term) == (leader, term) && !is_reconnected => {
@@ -476,7 +482,7 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
 
             let count = frame.proposals.len() as u64;
             if !self.links.send(leader, frame.encode()) {
-                // The next round forwards everything again.
+                // The next pass forwards everything again.
                 self.forwarding = None;
                 return;
             }
@@ -528,7 +534,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
         let (mut returned, forwarded) = core::mem::take(&mut leading.queue)
             .into_iter()
             .partition::<VecDeque<Proposal>, _>(|proposal| {
-                proposal.id().node == node && !(keeps_records && proposal.is_for_store())
+                let must_stay = || keeps_records && proposal.is_for_store();
+                proposal.id().node == node && !must_stay()
             });
         leading.queue = forwarded;
 
@@ -574,8 +581,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             leading.requeue_rejected();
         }
         if let Some(latest) = latest {
-            // A check must not be decided at a time before it was asked. And all nodes take their
-            // time from the last entry, so a fence follows.
+            // This entry is stamped in the past, so that the records of the backlog stay valid. It
+            // takes no checks, because none may be decided at a time before it was asked. All nodes
+            // take their time from the last entry, so a fence with the present time follows.
             self.vitals.due.fence.store(true, Ordering::Relaxed);
             leading.queue_gathered(&self.proposals);
             let records = leading.next_records(&*self.host, log.entry_bytes_max(), now())?;
@@ -588,7 +596,8 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
             None if log.has_capacity_for(0) => {
                 leading.next_groups(&*self.host, log.entry_bytes_max(), now())?
             }
-            // A full log has half a segment to spare, and no more records come.
+            // Records that have had early replies must not be dropped. They still fit, because a
+            // full log has half a segment to spare, and no further records are made.
             None if has_backlog => {
                 leading.next_records(&*self.host, log.entry_bytes_max(), now())?
             }

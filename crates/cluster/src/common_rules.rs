@@ -1,10 +1,10 @@
 //! Decides which [rules] all members know, and so what may go into the log.
 //!
 //! A member that is connected has told its version. One that is not may have gone back to an older
-//! release meanwhile, unless the log has closed that way. It does so once all members are connected
-//! and know [`UNITS_RULES`] or later ones: these rules *begin*, and every later entry has them.
-//! Every snapshot shows them too. From then on each member counts as knowing them, also while it is
-//! down, and the transport refuses nodes that do not.
+//! release meanwhile, unless the log forbids that. It does so once all members are connected and
+//! know [`UNITS_RULES`] or later ones: these rules *begin*, and every later entry has them. Every
+//! snapshot shows them too. From then on each member counts as knowing them, also while it is down,
+//! and the transport refuses nodes that do not.
 //!
 //! For example, while two members know rules 8 and one knows rules 7, entries have rules 7. Once
 //! the third is upgraded and all are connected, the next entry begins rules 8.
@@ -38,7 +38,7 @@ pub enum OlderMember {
     Absent(NodeId),
 }
 
-/// The rules that have begun as of the last applied entry, or 1 if none have.
+/// The rules that have begun as of the last applied entry, or the first rules if none have.
 pub fn begun_rules(host: &dyn Host) -> u8 {
     let state = host.state();
     let has_skips = !state.skips().all().is_empty();

@@ -1,18 +1,20 @@
 //! [Early replies](tollkeeper_redis::early) to the commands and scripts of Redis clients.
 //!
-//! 1. In each round, the batcher of a leader makes an [`Offer`]: the evaluator, the time, and until
+//! 1. In each pass, the batcher of a leader makes an [`Offer`]: the evaluator, the time, and until
 //!    when a majority's confirmation is valid.
 //! 2. A worker evaluates a request, adds its effects to the `backlog`, and replies.
 //! 3. After [`GATHER_TIME`], the batcher takes what has gathered, as one record.
 //! 4. The state machine says which records are applied. If an entry of a later term comes first,
 //!    the rest is lost.
 //!
-//! Without an offer, or with a backlog that is too old or too long, a request goes through the log
-//! as usual. While there is a backlog, the batcher drops no record, has one entry on its way at a
-//! time so that none overtakes one that Raft rejects, and makes no stamp that would void a record.
+//! Without an offer, or with a [`backlog`] that is too old or too long, a request goes through the
+//! log as usual. While there is a backlog, the batcher takes care that each [`Record`] in it is
+//! applied. It drops none. It has only one entry on its way, so that no entry overtakes one that
+//! Raft rejects. And it stamps no entry with a time at which a record is no longer valid.
 //!
-//! There are two locks. Raft's thread only tries the one of the evaluator. Nobody keeps the other
-//! for longer than to copy the effects of a request.
+//! A worker is a thread of a frontend, and Raft's thread must not wait long for one. So Raft's
+//! thread only tries the lock of the evaluator. The lock of [`EarlyState`] is taken at most for as
+//! long as it takes to copy the effects of a request.
 
 mod backlog;
 mod confirmation;
@@ -52,6 +54,9 @@ const STAMP_MARGIN: Nanos = Nanos::new(10_000);
 /// The most terms whose losses a node remembers. All tickets of earlier terms may be lost.
 const LOSSES_MAX: usize = 1024;
 
+/// A node that stops ends early replies up to this term, and so for good.
+const ALL_TERMS: u64 = u64::MAX;
+
 /// The evaluator of one term, which workers and the batcher use in turns.
 pub(crate) struct SharedEvaluator {
     /// `None` while a long request has it on another thread.
@@ -76,8 +81,8 @@ struct OwnTerm {
     number: u64,
     backlog: Backlog,
     offer: Option<Offer>,
-    /// Whether it gets no more offers.
-    is_closed: bool,
+    /// Whether [`EarlyReplies::drain`] has ended its offers.
+    is_draining: bool,
     /// Whether somebody waits for what has gathered.
     is_awaited: bool,
 }
@@ -101,7 +106,7 @@ struct EarlyState {
     /// The present term, if apply has refused a sound record in it.
     broken_term: Option<u64>,
     /// Terms up to this one get no offers, even if they have not begun yet.
-    closed_term: u64,
+    drained_term: u64,
     counts: EarlyCounts,
     detours: Detours,
 }
@@ -187,8 +192,9 @@ impl EarlyReplies {
         let is_first = term.backlog.gathers_since().is_none();
         let ticket = Ticket { term: number, serial: record.serial };
 
-        let due = if term.is_closed {
-            // Through the log, the request reaches the next leader.
+        let due = if term.is_draining {
+            // The effects are dropped, and the caller submits the request to the log instead. That
+            // way it reaches the next leader.
             term.backlog.void(record, now);
             None
         } else if !term.backlog.gather(record, now) {
@@ -263,8 +269,9 @@ impl EarlyReplies {
     /// Why most commands get no early reply, and what to do, for operators.
     pub(crate) fn alarm(&self) -> Option<String> {
         let mut state = self.lock();
-        let is_closed = state.term.as_ref().is_some_and(|term| term.is_closed);
-        if state.broken_term.is_some() || is_closed && state.closed_term < u64::MAX {
+        let is_draining = state.term.as_ref().is_some_and(|term| term.is_draining);
+        let is_stopping = state.drained_term == ALL_TERMS;
+        if state.broken_term.is_some() || (is_draining && !is_stopping) {
             let text = "early replies have ended for this term: if this node still \
                         leads, run `tollkeeper cluster transfer`";
             return Some(text.to_owned());
@@ -278,10 +285,10 @@ impl EarlyReplies {
 
     /// Ends early replies up to `term`, and gives the log a bounded time to commit their effects.
     pub(crate) async fn drain(&self, term: u64) {
-        let closed_term = self.lock().closed_term.max(term);
-        self.lock().closed_term = closed_term;
+        let drained_term = self.lock().drained_term.max(term);
+        self.lock().drained_term = drained_term;
         self.with_term(|term| {
-            term.is_closed = true;
+            term.is_draining = true;
             term.offer = None;
         });
         let drained = self.wait_for(|| (!self.has_backlog()).then_some(()));
@@ -292,7 +299,7 @@ impl EarlyReplies {
 
     /// Ends early replies for good, and gives the log a bounded time to commit their effects.
     pub async fn stop(&self) {
-        self.drain(u64::MAX).await;
+        self.drain(ALL_TERMS).await;
     }
 
     /// Whether this node must give up its term.
@@ -335,15 +342,15 @@ impl EarlyReplies {
         let backlog = Backlog::new(self.host.state().store().serials().applied);
         let mut state = self.lock();
         state.end_term();
-        let is_closed = number <= state.closed_term;
-        state.term = Some(OwnTerm { number, backlog, offer: None, is_closed, is_awaited: false });
+        let is_draining = number <= state.drained_term;
+        state.term = Some(OwnTerm { number, backlog, offer: None, is_draining, is_awaited: false });
     }
 
     /// Replaces the last offer.
     pub(crate) fn offer(&self, offer: Option<Offer>) {
         // The first record of a cluster has no answer.
         self.with_term(|term| {
-            term.offer = offer.filter(|_| !term.is_closed && term.backlog.last_applied() > 0)
+            term.offer = offer.filter(|_| !term.is_draining && term.backlog.last_applied() > 0)
         });
     }
 
@@ -370,13 +377,14 @@ impl EarlyReplies {
     /// Notes a record that the batcher has evaluated, while no worker can.
     pub(crate) fn note(&self, record: &Record<'_>) {
         self.with_term(|term| {
-            if !term.is_closed {
+            if !term.is_draining {
                 term.backlog.note(record, self.clocks.since_boot());
             }
         });
     }
 
-    /// Announces a stamp. Returns an earlier time if that one would void a record.
+    /// Notes that the leader wants to stamp an entry with `now`. If a record of the backlog is no
+    /// longer valid then, returns the latest time that the stamp may have instead.
     pub(crate) fn latest_stamp(&self, now: Timestamp) -> Option<Timestamp> {
         let now = now.after(STAMP_MARGIN);
         let latest = self.with_term(|term| term.backlog.stamp(millis(now)))?;

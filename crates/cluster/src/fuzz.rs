@@ -10,9 +10,8 @@ use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
 
 use crate::batcher::forwarded_groups;
-use crate::formats::entry::{Action, EntryData, decode_group, encode_group};
+use crate::formats::entry::{Action, EntryData, decode_group, encode_group, refusal_at};
 use crate::formats::wire::{self, FrameKind};
-use crate::proposals::refusal_at;
 
 /// Groups with more charges are decoded, but not performed.
 const CHARGES_MAX: usize = 20_000;

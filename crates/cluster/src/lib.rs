@@ -170,6 +170,6 @@ pub use types::{
     Flaw, ListedMember, Member, NodeId, NotLeader, SnapshotFile, SnapshotMeta, seat_of,
 };
 pub use vitals::Vitals;
-pub use vitals::counts::{Durations, NodeCounts};
+pub use vitals::counts::{DurationSummary, Durations, NodeCounts};
 pub use vitals::files::OwnSnapshot;
 pub use vitals::late_log::Lateness;

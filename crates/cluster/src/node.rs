@@ -220,7 +220,7 @@ impl ClusterNode {
         }
 
         let mut status = NodeStatus::decode(answer, raw)?;
-        self.peers.note_status(node, status.incarnation, status.kept);
+        self.peers.note_status(node, status.incarnation, status.durable_index);
         if status.clock.is_none() && status.applied > 0 {
             let now = self.proposals.applied().now_at(raw);
             status.clock =

@@ -1,8 +1,8 @@
 //! The proposals of this node that have no outcome yet.
 //!
-//! A caller at this node submits a [proposal](Proposals) to the log.
-//! The node keeps it here until it applies the entry that contains it, and then answers the caller.
-//! So an answer never has to travel back from the leader. Each wait ends:
+//! A caller at this node submits a [proposal](Proposals) to the log. The node keeps it here until
+//! it applies the entry that contains it, and then answers the caller. So an answer never has to
+//! travel back from the leader. Each wait ends:
 //!
 //! | answer | when | charged |
 //! | --- | --- | --- |
@@ -36,19 +36,19 @@
 
 mod progress;
 
+mod applied;
 mod bundle;
 mod callers;
 mod overdue;
 mod pending;
+mod state;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
 use tollkeeper_engine::charge::CHARGES_MAX;
-use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::group::{
     ANY_POLICY, AppliedGroup, COMMANDS_MAX, Command, Group, LogHealth, Undecided,
 };
@@ -59,98 +59,26 @@ use crate::formats::entry::{CHANGE_BYTES_MAX, GROUP_BYTES_MAX, ProposalId};
 use crate::formats::group::CHARGE_BYTES;
 use crate::host::{ChangeRefusal, Clocks};
 use crate::timing::Timing;
-use crate::timing::pace::{CallerWait, GATHER_NANOS_MAX, Pace, were_all_in_entry};
+use crate::timing::pace::{CallerWait, GATHER_NANOS_MAX, were_all_in_entry};
 use crate::timing::tuning::Tuning;
-use crate::types::{LeaderId, LogId};
+use crate::types::LogId;
 use crate::vitals::late_log::Average;
 
-use bundle::{Bundle, BundleKind};
+use bundle::BundleKind;
 use callers::{Callers, WaitingCaller};
-use overdue::Overdue;
 use pending::{Forwarded, Pending, Responder};
 use progress::Progress;
+use state::{Answered, ProposalsState, ReceivedEntry};
 
+pub use applied::AppliedState;
 pub(crate) use bundle::BUNDLE_PARTS_MAX;
 pub(crate) use pending::ProposalPayload;
-
-/// While there is a leader, an operator's change waits this many times as long for its outcome as a
-/// check does. A slow disk or a large change may delay it, and no gateway waits for it.
-const CHANGE_TIMEOUT_FACTOR: u64 = 20;
 
 /// The most callers that wait at one node. More are refused at once.
 pub(crate) const PENDING_MAX: usize = 16_384;
 
 /// The most bytes of proposals that wait at one node.
 pub(crate) const PENDING_BYTES_MAX: usize = 64 << 20;
-
-/// How far this node has applied the log.
-#[derive(Clone, Copy, Debug)]
-pub struct AppliedState {
-    /// The last applied entry.
-    pub log_id: Option<LogId>,
-    /// The time of the last applied entry that has one.
-    pub now: Now,
-    /// This node's raw clock when it received the entry with that time, or else applied it.
-    pub raw: u64,
-}
-
-impl AppliedState {
-    /// The time at a reading of this node's raw clock. `None` if no entry had a time yet.
-    pub fn now_at(&self, raw: u64) -> Option<Now> {
-        let passed = Nanos::new(raw.saturating_sub(self.raw));
-        (self.now != Now::default()).then(|| self.now.after(passed))
-    }
-
-    /// The leader that proposed the last applied entry.
-    pub fn leader(&self) -> Option<LeaderId> {
-        self.log_id.map(|log_id| log_id.leader_id)
-    }
-}
-
-/// The proposals of this node that one entry has answered.
-#[derive(Default)]
-struct Answered {
-    count: usize,
-    /// When the last of them was first forwarded.
-    forwarded_at: Option<u64>,
-    /// When the first of them was submitted.
-    submitted_at: Option<u64>,
-}
-
-struct ProposalsState {
-    next_sequence: u64,
-    /// By sequence number.
-    pending: BTreeMap<u64, Pending>,
-    pending_bytes: usize,
-    pending_callers: usize,
-    /// The checks that will be the next pending proposal.
-    bundle: Bundle,
-    overdue: Overdue,
-    /// The sequence number of the last proposal that was applied in time.
-    last_applied: u64,
-    /// All pending proposals with a lower sequence number are requests of Redis clients.
-    watched_from: u64,
-    /// Sequence numbers of the proposals to forward, in order. Some may have been answered since.
-    unsent: VecDeque<u64>,
-    /// Bytes of the proposals that were submitted since one was last forwarded.
-    delayed_bytes: usize,
-    /// How long proposals take from here to the leader and back.
-    pace: Pace,
-    /// What the entry that is being applied has answered so far.
-    answered: Answered,
-    /// While this wait lasts, small proposals do not wake the batcher.
-    gathers: Option<CallerWait>,
-    applied: AppliedState,
-    /// The last entry with a time that this node has received, and its raw clock then.
-    received: Option<(LogId, u64)>,
-    /// When this node last found that no leader takes proposals.
-    leaderless_at: Option<u64>,
-    /// Since when every call of `Proposals::expire` has found that no leader takes proposals.
-    leaderless_since: Option<u64>,
-    /// When the first proposal that timed out was submitted. An applied proposal clears it.
-    failing_since: Option<u64>,
-    is_stopping: bool,
-}
 
 /// The pending proposals of this node, and how far it has applied the log.
 ///
@@ -191,28 +119,7 @@ impl Proposals {
         timing: Timing,
         tuning: Tuning,
     ) -> Self {
-        let state = ProposalsState {
-            next_sequence: 1,
-            pending: BTreeMap::new(),
-            pending_bytes: 0,
-            pending_callers: 0,
-            bundle: Bundle::default(),
-            overdue: Overdue::default(),
-            last_applied: 0,
-            watched_from: 0,
-            unsent: VecDeque::new(),
-            delayed_bytes: 0,
-            pace: Pace::new(&tuning),
-            answered: Answered::default(),
-            gathers: None,
-            applied: AppliedState { log_id: None, now: Now::default(), raw: 0 },
-            received: None,
-            leaderless_at: None,
-            leaderless_since: None,
-            failing_since: None,
-            is_stopping: false,
-        };
-
+        let state = ProposalsState::new(&tuning);
         Self {
             node,
             incarnation,
@@ -274,16 +181,18 @@ impl Proposals {
     ///
     /// Requests of Redis clients count only once they have failed. They may wait for a long script,
     /// which says nothing about the log.
-    fn publish(&self, state: &mut ProposalsState) {
-        let mut unseen = state.pending.range(state.watched_from..);
+    fn publish_wait(&self, state: &mut ProposalsState) {
+        let mut unseen = state.pending.range(state.only_redis_below..);
         let oldest = unseen.find(|(_, pending)| !pending.payload.is_for_store());
-        state.watched_from = oldest.map_or(state.next_sequence, |(sequence, _)| *sequence);
+        state.only_redis_below = oldest.map_or(state.next_sequence, |(sequence, _)| *sequence);
 
         let oldest = oldest.map(|(_, pending)| pending.submitted_at).or(state.bundle.opened_at);
         let waits = [oldest, state.failing_since, state.leaderless_since];
         let since = waits.into_iter().flatten().min();
-        // A wait in which there was no leader is blamed on that, until it ends.
-        self.progress.note_wait(since, state.leaderless_at < since);
+        // If the leader was missing at any moment of this wait, callers are told that there is no
+        // quorum, and not that the log is slow. That stays so until the wait ends.
+        let had_leader_throughout = state.leaderless_at < since;
+        self.progress.note_wait(since, had_leader_throughout);
     }
 
     /// How many callers wait for their outcome.
@@ -335,7 +244,7 @@ impl Proposals {
             return Callers(vec![caller]).answer(Err(reason));
         }
         if !state.bundle.takes(group, kind, now) {
-            state.close_bundle();
+            state.submit_bundle();
         }
         state.bundle.join(group, kind, caller, now);
         self.announce(state, bytes, now);
@@ -378,7 +287,7 @@ impl Proposals {
             return reply.refuse(Undecided::Overloaded);
         }
 
-        state.close_bundle();
+        state.submit_bundle();
         state.push(Pending::new(payload, reply, now));
         self.announce(state, bytes, now);
     }
@@ -398,15 +307,15 @@ impl Proposals {
         state.delayed_bytes += bytes;
         let pending = state.waiting();
         if pending == 1 {
-            self.publish(&mut state);
+            self.publish_wait(&mut state);
         }
 
-        state.gathers.take_if(|wait| pending >= wait.wanted || submitted_at >= wait.until);
+        state.caller_wait.take_if(|wait| pending >= wait.wanted || submitted_at >= wait.until);
         // An entry that is on its way wakes the batcher soon enough.
-        let is_entry_open = state.received.map(|(log_id, _)| log_id) > state.applied.log_id;
-        let awaits_entry = is_entry_open && state.pending.len() > state.unsent.len();
+        let has_unapplied_entry = state.received.map(|entry| entry.log_id) > state.applied.log_id;
+        let awaits_entry = has_unapplied_entry && state.pending.len() > state.unsent.len();
         let is_delayed =
-            (awaits_entry || state.gathers.is_some()) && state.pace.delays(state.delayed_bytes);
+            (awaits_entry || state.caller_wait.is_some()) && state.pace.delays(state.delayed_bytes);
         drop(state);
         if !is_delayed {
             self.wake.notify_one();
@@ -417,10 +326,10 @@ impl Proposals {
     /// `raw` or earlier, the wait ends here.
     pub(crate) fn gathers_until(&self, raw: u64) -> Option<u64> {
         let mut state = self.lock();
-        if state.gathers.take_if(|wait| wait.until <= raw).is_some() && state.has_unsent() {
+        if state.caller_wait.take_if(|wait| wait.until <= raw).is_some() && state.has_unsent() {
             self.wake.notify_one();
         }
-        state.gathers.map(|wait| wait.until)
+        state.caller_wait.map(|wait| wait.until)
     }
 
     /// Notes that this node has written entries. The leader makes the next one as soon as it hears
@@ -444,11 +353,11 @@ impl Proposals {
         let now = self.clocks.raw();
         let mut state = self.lock();
         let state = &mut *state;
-        if state.has_undecided_before(term) {
+        if state.has_doubts_before(term) {
             return None;
         }
 
-        state.close_bundle();
+        state.submit_bundle();
         while let Some(&sequence) = state.unsent.front() {
             let Some(pending) = state.pending.get_mut(&sequence) else {
                 state.unsent.pop_front();
@@ -501,14 +410,14 @@ impl Proposals {
     /// once they are known to be lost.
     pub(crate) fn requeue(&self, term: u64) {
         let mut state = self.lock();
-        let applied = state.applied.leader().map_or(0, |leader| leader.term);
+        let applied = state.applied.term();
         state.requeue_if(|forwarded_in| forwarded_in == term || forwarded_in < applied);
     }
 
     /// Whether proposals that this node forwarded before `term` are still in doubt. Nothing is
-    /// forwarded in `term` until they are resolved.
-    pub(crate) fn has_undecided_before(&self, term: u64) -> bool {
-        self.lock().has_undecided_before(term)
+    /// forwarded in `term` until this node knows whether they are in the log.
+    pub(crate) fn has_doubts_before(&self, term: u64) -> bool {
+        self.lock().has_doubts_before(term)
     }
 
     /// What this machine's wall clock shows.
@@ -521,63 +430,9 @@ impl Proposals {
     pub(crate) fn expire(&self, has_leader: bool) {
         let now = self.clocks.raw();
         let mut state = self.lock();
-        if has_leader {
-            state.leaderless_since = None;
-        } else {
-            state.leaderless_at = Some(now);
-            state.leaderless_since.get_or_insert(now);
-        }
+        state.expire(now, has_leader, self.timing);
 
-        state.close_bundle();
-        let mut expired = Vec::new();
-        let leaderless_max = self.timing.leaderless().as_nanos() as u64;
-        let forwarded_max = self.timing.forwarded().as_nanos() as u64;
-        for (&sequence, pending) in &state.pending {
-            let age = now.saturating_sub(pending.submitted_at);
-            // A leader that has only just come is not the reason why the proposal has waited.
-            let had_leader = state.leaderless_at.is_none_or(|at| at < pending.submitted_at);
-            let may_wait = has_leader && matches!(pending.reply, Responder::Change(_));
-            let forwarded_max = forwarded_max * if may_wait { CHANGE_TIMEOUT_FACTOR } else { 1 };
-            let reason = match pending.forwarded {
-                None if now >= pending.deadline_at => Undecided::Late,
-                None if age >= leaderless_max && had_leader => Undecided::Overloaded,
-                None if age >= leaderless_max => Undecided::NoQuorum,
-                Some(Forwarded { first_at, .. })
-                    if now.saturating_sub(first_at) >= forwarded_max =>
-                {
-                    Undecided::Unknown
-                }
-                _ => continue,
-            };
-            expired.push((sequence, reason, pending.submitted_at));
-        }
-
-        for (sequence, reason, submitted_at) in expired {
-            if reason == Undecided::Late {
-                state.end_late(sequence, now);
-                continue;
-            }
-            state.failing_since.get_or_insert(submitted_at);
-            match state.remove(sequence) {
-                Some(Pending {
-                    reply: Responder::Followed(reply),
-                    forwarded: Some(Forwarded { term, .. }),
-                    ..
-                }) => {
-                    state.overdue.push(sequence, term, reply);
-                }
-                Some(pending) => pending.reply.refuse(reason),
-                None => {}
-            }
-        }
-
-        let ProposalsState { overdue, applied, last_applied, .. } = &mut *state;
-        overdue.end_before_term(applied.leader().map_or(0, |leader| leader.term));
-        if has_leader {
-            overdue.end_passed(*last_applied, now, leaderless_max);
-        }
-
-        self.publish(&mut state);
+        self.publish_wait(&mut state);
         let needs_probe = state.failing_since.is_some() || !self.has_caught_up();
         if has_leader && needs_probe && state.pending.is_empty() {
             drop(state);
@@ -589,7 +444,7 @@ impl Proposals {
     pub(crate) fn stop(&self) {
         let mut state = self.lock();
         state.is_stopping = true;
-        state.close_bundle();
+        state.submit_bundle();
         state.overdue.give_up();
 
         for (_, pending) in core::mem::take(&mut state.pending) {
@@ -668,7 +523,7 @@ impl Proposals {
         let pending = state.remove(id.sequence)?;
         state.failing_since = None;
         state.last_applied = id.sequence;
-        self.publish(&mut state);
+        self.publish_wait(&mut state);
 
         state.answered.count += pending.reply.callers();
         state.answered.submitted_at.get_or_insert(pending.submitted_at);
@@ -679,7 +534,7 @@ impl Proposals {
     /// Notes that an entry with a time has arrived. If the leader dies now, this node applies it
     /// only after the election, and the time until then must not be lost.
     pub(crate) fn note_received(&self, log_id: LogId) {
-        self.lock().received = Some((log_id, self.clocks.raw()));
+        self.lock().received = Some(ReceivedEntry { log_id, at: self.clocks.raw() });
     }
 
     /// Notes that this node has applied an entry, and its time if it has one. All proposals in the
@@ -705,18 +560,18 @@ impl Proposals {
         let awaits_callers =
             answered >= self.tuning.gathered_min && were_all_in_entry(pending, answered);
         let wait = CallerWait { wanted: pending + answered, until: raw + GATHER_NANOS_MAX / 2 };
-        state.gathers = awaits_callers.then_some(wait);
+        state.caller_wait = awaits_callers.then_some(wait);
 
         if let Some(now) = now {
-            let received = state.received.filter(|(received, _)| *received == log_id);
+            let received = state.received.filter(|entry| entry.log_id == log_id);
             state.applied.now = now;
-            state.applied.raw = received.map_or(raw, |(_, raw)| raw);
+            state.applied.raw = received.map_or(raw, |entry| entry.at);
         }
 
         if is_new_term {
             state.requeue_if(|forwarded_in| forwarded_in < term);
         }
-        if is_new_term || state.has_unsent() || state.gathers.is_some() {
+        if is_new_term || state.has_unsent() || state.caller_wait.is_some() {
             self.wake.notify_one();
         }
     }
@@ -739,88 +594,6 @@ impl Proposals {
             state.refuse(sequence, Undecided::Unknown);
         }
     }
-}
-
-impl ProposalsState {
-    fn waiting(&self) -> usize {
-        self.pending_callers + self.bundle.callers.0.len()
-    }
-
-    fn has_unsent(&self) -> bool {
-        !self.unsent.is_empty() || self.bundle.opened_at.is_some()
-    }
-
-    /// Makes a pending proposal of the open bundle, unless it is empty.
-    fn close_bundle(&mut self) {
-        let Some(opened_at) = self.bundle.opened_at.take() else { return };
-        let Bundle { kind, group, callers, .. } = &mut self.bundle;
-        let payload = ProposalPayload::of_group(group, kind.policy);
-        let reply = Responder::of_group(core::mem::take(callers), kind.is_followed);
-        group.clear();
-        self.push(Pending::new(payload, reply, opened_at));
-    }
-
-    /// Gives a new proposal its sequence number.
-    fn push(&mut self, pending: Pending) {
-        self.next_sequence += pending.reply.callers() as u64;
-        let sequence = self.next_sequence - 1;
-        self.insert(sequence, pending);
-        self.unsent.push_back(sequence);
-    }
-
-    fn insert(&mut self, sequence: u64, pending: Pending) {
-        self.pending_bytes += pending.payload.bytes();
-        self.pending_callers += pending.reply.callers();
-        self.pending.insert(sequence, pending);
-    }
-
-    /// See [`Pending::end_late`].
-    fn end_late(&mut self, sequence: u64, now: u64) {
-        if let Some(rest) = self.remove(sequence).and_then(|pending| pending.end_late(now)) {
-            self.insert(sequence, rest);
-        }
-    }
-
-    fn remove(&mut self, sequence: u64) -> Option<Pending> {
-        let pending = self.pending.remove(&sequence)?;
-        self.pending_bytes -= pending.payload.bytes();
-        self.pending_callers -= pending.reply.callers();
-        debug_assert!(
-            !self.pending.is_empty() || self.pending_bytes == 0,
-            "bytes are counted for no proposal"
-        );
-        Some(pending)
-    }
-
-    fn refuse(&mut self, sequence: u64, reason: Undecided) {
-        if let Some(pending) = self.remove(sequence) {
-            pending.reply.refuse(reason);
-        }
-    }
-
-    /// See [`Proposals::has_undecided_before`].
-    fn has_undecided_before(&self, term: u64) -> bool {
-        let has_applied_term = self.applied.leader().is_some_and(|leader| leader.term >= term);
-        let is_earlier = |forwarded: Forwarded| forwarded.term < term;
-        !has_applied_term
-            && self.pending.values().any(|pending| pending.forwarded.is_some_and(is_earlier))
-    }
-
-    /// Rebuilds the list of unsent proposals: those that were never forwarded, and those that were
-    /// forwarded in a term for which `is_lost` is true.
-    fn requeue_if(&mut self, is_lost: impl Fn(u64) -> bool) {
-        let is_unsent =
-            |pending: &Pending| pending.forwarded.is_none_or(|forwarded| is_lost(forwarded.term));
-        let unsent = self.pending.iter().filter(|(_, pending)| is_unsent(pending));
-        self.unsent = unsent.map(|(&sequence, _)| sequence).collect();
-    }
-}
-
-/// Why the leader refused the command at this position of a group, if it did.
-pub(crate) fn refusal_at(refused: &[(u32, Refusal)], position: usize) -> Option<Refusal> {
-    let position = u32::try_from(position).ok()?;
-    let index = refused.binary_search_by_key(&position, |(position, _)| *position).ok()?;
-    Some(refused[index].1)
 }
 
 #[cfg(test)]

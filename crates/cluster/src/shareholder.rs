@@ -106,7 +106,8 @@ struct ShareholderState {
     policy: u64,
     /// The shares of that policy's limits.
     shares: Arc<[Share]>,
-    /// Whether these are shares for a cluster with a bound.
+    /// Whether the cluster had a [`Bound`](tollkeeper_engine::memory::Bound) when `shares` were
+    /// made.
     is_bounded: bool,
     /// When the next flush is due, if there may be units for it.
     flush_at: Option<u64>,
@@ -535,7 +536,8 @@ impl LocalShareholder {
         self.submit_waiting(state, applied.now);
 
         // All shareholders flush at multiples of a period in cluster time, so that they can share
-        // an entry.
+        // an entry. If the next multiple is less than a tenth of a period away, they take the one
+        // after it.
         let cluster_time = applied.now_at(self.clocks.raw()).unwrap_or_default().time;
         let offset = cluster_time.as_nanos().wrapping_sub(submitter.now);
         let next_after = |at: u64, period: u64| {
@@ -550,7 +552,8 @@ impl LocalShareholder {
             if state.flush_at.take_if(|at| *at <= submitter.now).is_some() {
                 self.flush_nanos.store(NEVER, Ordering::Relaxed);
                 if lease_period.flush_units(pending, submitter) {
-                    // More units are likely to follow. Their threads need not wake this one.
+                    // More units are likely to follow. The next flush is planned now, so that the
+                    // threads that admit them need not wake this task.
                     self.flush_nanos.fetch_min(LAZY_FLUSH_NANOS, Ordering::Relaxed);
                 }
             }

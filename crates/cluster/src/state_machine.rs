@@ -1,10 +1,11 @@
 //! Raft's state machine. Applies the entries of the log to this node's state, and answers the
 //! callers whose [proposals] are in them. Also takes snapshots and restores them.
 //!
-//! A *turn* is the work that this task does before it lets
-//! other tasks have the thread.
+//! A *slice* is the work that this task does before it lets other tasks have the thread. It is
+//! measured in bytes of entries.
 //!
-//! See also [rules] and [shareholders].
+//! Each entry names the [rules] by which it is applied, so that nodes of different releases reach
+//! the same state. The rules also say whether the state has a [`Bound`] for its [shareholders].
 //!
 //! [proposals]: crate::Proposals
 //! [rules]: crate::versions
@@ -64,7 +65,7 @@ use snapshots::{NO_SNAPSHOT, Restored, SnapshotWriter, restore};
 
 /// How often a node that must set the clock looks whether its snapshot is finished.
 const COPY_RETRY: Duration = Duration::from_millis(100);
-/// A whole step of expiries counts as this many bytes of a turn.
+/// A whole step of expiries counts as this many bytes of a slice.
 const EXPIRY_BYTES: usize = 16 << 10;
 
 /// The state machine of one node.
@@ -82,7 +83,7 @@ pub struct StateMachine {
     /// How many requests of Redis clients in the present entry have come through followers.
     forwarded_for_store: u64,
     /// The snapshot from which the node starts.
-    first: Option<(SnapshotMeta, SnapshotFile)>,
+    start_snapshot: Option<(SnapshotMeta, SnapshotFile)>,
     applied: Option<LogId>,
     membership: Membership,
     /// The bound on shares that the state has.
@@ -92,7 +93,7 @@ pub struct StateMachine {
     next_table: Option<Box<Table>>,
     hashing: Option<Hashing>,
     /// The bytes that were applied since other tasks last had the thread.
-    turn_bytes: usize,
+    slice_bytes: usize,
     scratch: Scratch,
 }
 
@@ -130,30 +131,30 @@ impl StateMachine {
             early: None,
             log: None,
             forwarded_for_store: 0,
-            first: None,
+            start_snapshot: None,
             applied: None,
             membership: Membership::default(),
             bound: None,
             now: Now::default(),
             next_table: None,
             hashing: None,
-            turn_bytes: 0,
+            slice_bytes: 0,
             scratch: Scratch::default(),
         }
     }
 
-    /// Prepares the state machine for a running node, which starts from the snapshot `first`. The
+    /// Prepares the state machine for a running node, which starts from `start_snapshot`. The
     /// shareholder is told of each entry that may concern it.
     pub(crate) fn for_node(
         self,
         shareholder: Arc<LocalShareholder>,
         early: Option<Arc<EarlyReplies>>,
-        first: Option<Snapshot>,
+        start_snapshot: Option<Snapshot>,
     ) -> Self {
         Self {
             shareholder: ShareholderFeed::to(shareholder),
             early,
-            first: first.map(|first| (first.meta, first.snapshot)),
+            start_snapshot: start_snapshot.map(|start| (start.meta, start.snapshot)),
             ..self
         }
     }
@@ -416,7 +417,7 @@ impl StateMachine {
     /// Ends what is due at the time of an entry. If much is, further entries must follow.
     fn expire(&mut self, now: Now) {
         if self.host.state().expire(&mut Stamp::at(now)) {
-            self.turn_bytes += EXPIRY_BYTES;
+            self.slice_bytes += EXPIRY_BYTES;
             self.vitals.due.expiry.store(true, Ordering::Relaxed);
             self.proposals.wake.notify_one();
         }
@@ -427,18 +428,18 @@ impl StateMachine {
         self.shareholder.is_absent()
     }
 
-    fn is_turn_over(&self) -> bool {
-        self.turn_bytes > self.proposals.tuning().turn_bytes_max && !self.is_replay()
+    fn is_slice_over(&self) -> bool {
+        self.slice_bytes > self.proposals.tuning().slice_bytes_max && !self.is_replay()
     }
 
     /// Counts `bytes` that are about to be applied. It first yields to other tasks if this one has
-    /// used up its turn.
+    /// used up its slice.
     async fn yield_if_due(&mut self, bytes: usize) {
-        if self.is_turn_over() {
+        if self.is_slice_over() {
             tokio::task::yield_now().await;
-            self.turn_bytes = 0;
+            self.slice_bytes = 0;
         }
-        self.turn_bytes += bytes;
+        self.slice_bytes += bytes;
     }
 
     /// Does the slow part of an entry on another thread, so that Raft goes on meanwhile.
@@ -494,7 +495,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        self.turn_bytes = 0;
+        self.slice_bytes = 0;
         let mut ahead = VecDeque::new();
         while let Some((mut entry, responder)) = entries.try_next().await? {
             if let Some(log) = &self.log {
@@ -571,7 +572,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         if self.applied.is_none() {
-            return Ok(self.first.clone().map(|(meta, snapshot)| Snapshot { meta, snapshot }));
+            return Ok(self
+                .start_snapshot
+                .clone()
+                .map(|(meta, snapshot)| Snapshot { meta, snapshot }));
         }
 
         let home = Arc::clone(&self.home);

@@ -42,6 +42,11 @@ const NO_LOG_INDEX: u64 = 0;
 /// Number of snapshots that are kept.
 pub const SNAPSHOTS_KEPT: usize = 2;
 
+/// To verify its sections, a snapshot is mapped at most this many times.
+const MAPPINGS_MAX: usize = 16;
+/// Each mapping but the last is used for at least this many sections.
+const MAPPED_SECTIONS_MIN: usize = 16;
+
 /// Files that may be in a directory without an instance: those that operating systems and backups
 /// add, and those of a cluster's node.
 const HARMLESS: &[&str] = &[files::LOCK, "lost+found", "node", "log"];
@@ -135,7 +140,15 @@ impl DataDirectory {
 
         let storage: Arc<dyn Storage> = Arc::new(storage);
         let instance = Arc::new(InstanceFile::new(Arc::clone(&storage), identity));
-        Self { storage, path, instance, numbers, last_number, last_index: 0, is_format_2: false }
+        Self {
+            storage,
+            path,
+            instance,
+            numbers,
+            last_number,
+            last_index: NO_LOG_INDEX,
+            is_format_2: false,
+        }
     }
 
     /// Reads and verifies the file of operator changes. Returns `None` if there is no file yet.
@@ -184,7 +197,7 @@ impl DataDirectory {
     /// # Errors
     /// See [`DiskError`].
     pub fn restore(&mut self, which: Restore) -> Result<Option<VerifiedSnapshot>, DiskError> {
-        let index = match (which, self.numbers.len()) {
+        let position = match (which, self.numbers.len()) {
             (Restore::Latest, 0) => return Ok(None),
             (Restore::Latest, count) => count - 1,
             (Restore::Previous, count) => count
@@ -192,7 +205,7 @@ impl DataDirectory {
                 .ok_or_else(|| DiskError::NoPrevious { path: self.path.clone() })?,
         };
 
-        let verified = self.read(self.numbers[index])?;
+        let verified = self.read(self.numbers[position])?;
         if which == Restore::Previous
             && let Some(skipped) = self.last()
         {
@@ -490,8 +503,8 @@ pub fn lock_empty(path: &Path) -> Result<Directory, DiskError> {
     };
 
     let path = path.display().to_string();
-    let is_file = |name: &String| !EMPTY.contains(&&**name) && !name.ends_with(UNFINISHED);
-    match names.into_iter().find(is_file) {
+    let is_ignored = |name: &str| EMPTY.contains(&name) || name.ends_with(UNFINISHED);
+    match names.into_iter().find(|name| !is_ignored(name)) {
         Some(found) => Err(DiskError::NotEmpty { path, found }),
         None => Ok(directory),
     }
@@ -505,7 +518,8 @@ pub(super) fn own_names(storage: &dyn Storage, path: &str) -> Result<Vec<String>
         storage.remove(name).map_err(DiskError::io("remove", format!("{path}/{name}")))?;
     }
 
-    names.retain(|name| !name.ends_with(UNFINISHED) && !HARMLESS.contains(&&**name));
+    let is_ignored = |name: &str| name.ends_with(UNFINISHED) || HARMLESS.contains(&name);
+    names.retain(|name| !is_ignored(name));
     if names.iter().any(|name| name == EMPTIED) {
         names.retain(|name| is_state(name));
     }
@@ -539,9 +553,10 @@ fn verify_file(
     pace: &mut dyn FnMut(),
 ) -> Result<(), WriteError> {
     let sections = read_outline(&storage.read(name)?).map_err(WriteError::Unreadable)?.sections;
+
     // The pages of a mapped file count as the node's memory, so map it anew for each part.
-    // There are at most 16 parts, and each but the last has at least 16 sections.
-    for part in sections.chunks(sections.len().div_ceil(16).max(16)) {
+    let sections_per_mapping = sections.len().div_ceil(MAPPINGS_MAX).max(MAPPED_SECTIONS_MIN);
+    for part in sections.chunks(sections_per_mapping) {
         let bytes = storage.read(name)?;
         for section in part {
             section.verify(&bytes).map_err(WriteError::Unreadable)?;

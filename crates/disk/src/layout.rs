@@ -70,7 +70,7 @@ pub enum SectionKind {
     Cells = 4,
     /// Counters of sliding windows.
     Rings = 5,
-    /// Stakes of permits.
+    /// Stakes of [permits](tollkeeper_engine::permit).
     Stakes = 6,
     /// Sessions, which let clients repeat a request safely.
     Sessions = 7,
@@ -80,22 +80,24 @@ pub enum SectionKind {
     SessionPermits = 9,
     /// Reservations.
     Reservations = 10,
-    /// One record with the nodes that answer from memory.
+    /// One record with the nodes that answer [from memory](tollkeeper_engine::memory).
     Shareholders = 11,
     /// Skips of wall time.
     Skips = 12,
     /// One record with the time of the totals, and the limits that have some.
     KeptLimits = 13,
-    /// The totals of kept limits, with a record for each key.
+    /// The totals of [kept limits](tollkeeper_engine::totals::KeptLimit), with a record for each
+    /// key.
     Customers = 14,
     /// For requests of sessions, which limit has paid where several can pay in place of each other.
     SessionPayers = 15,
     /// Keys of Redis clients.
     RedisKeys = 16,
-    /// One record with the *link*, or serial number, of the last changes to the keys of Redis
-    /// clients.
-    RedisLink = 17,
-    /// One record with the gaps of kept limits, and what else format 6 has added to them.
+    /// One record with the [serial number](tollkeeper_engine::store::Serials) of the last changes
+    /// to the keys of Redis clients.
+    RedisSerial = 17,
+    /// One record with the [gaps](tollkeeper_engine::totals::Gap) of kept limits, and what else
+    /// format 6 has added to them.
     GapsOfLimits = 18,
     /// What format 6 has added to customers, with a record for each one that has any of it.
     GapsOfCustomers = 19,
@@ -103,11 +105,11 @@ pub enum SectionKind {
     TextIds = 20,
     /// For each principal, the time up to which its request ids are forgotten.
     ForgottenIds = 21,
-    /// Prepaid credits, with a record for each balance.
+    /// Prepaid [credits](tollkeeper_engine::credits), with a record for each balance.
     Balances = 22,
     /// Reservations that have holds.
     HoldingReservations = 23,
-    /// Holds, with a record for each customer.
+    /// [Holds](tollkeeper_engine::holds), with a record for each customer.
     Holds = 24,
     /// Which units of totals are estimated, and which windows the carried ones correct.
     Origins = 25,
@@ -115,7 +117,7 @@ pub enum SectionKind {
     GrantAges = 26,
     /// For denied requests of sessions, whether their past use was charged.
     SessionPastUses = 27,
-    /// What is known about the arrears of each member.
+    /// The [standing](tollkeeper_engine::totals::Standing) of each member.
     Standings = 28,
     /// The partial revocations of grants, with a record for each balance that has any.
     RevokedParts = 29,
@@ -141,7 +143,7 @@ impl SectionKind {
         Self::Customers,
         Self::SessionPayers,
         Self::RedisKeys,
-        Self::RedisLink,
+        Self::RedisSerial,
         Self::GapsOfLimits,
         Self::GapsOfCustomers,
         Self::TextIds,
@@ -176,7 +178,8 @@ impl SectionKind {
             Self::Customers => "totals of customers",
             Self::SessionPayers => "payers of sessions",
             Self::RedisKeys => "keys of Redis clients",
-            Self::RedisLink => "link of effects",
+            // Released messages call the serial number a link.
+            Self::RedisSerial => "link of effects",
             Self::GapsOfLimits => "gaps of kept limits",
             Self::GapsOfCustomers => "gaps of customers",
             Self::TextIds => "request ids",
@@ -211,7 +214,7 @@ impl SectionKind {
             Self::Standings | Self::RevokedParts => None,
             Self::SessionPastUses => Some(size_of::<u64>() + WINDOW as usize / 8),
             Self::Skips | Self::ForgottenIds => Some(2 * size_of::<u64>()),
-            Self::RedisLink => Some(size_of::<u64>()),
+            Self::RedisSerial => Some(size_of::<u64>()),
             Self::End => Some(END_BYTES),
         }
     }
@@ -233,7 +236,7 @@ pub struct Totals {
     /// Sessions.
     pub sessions: u64,
     /// Counters and stakes that changed while the snapshot was written. The snapshot has their
-    /// before-images, which are also counted above.
+    /// values from before the change, which are also counted above.
     pub before_images: u64,
     /// Sections, including the last one.
     pub sections: u64,

@@ -19,9 +19,9 @@ const STEP_BYTES: u64 = 2 << 20;
 /// The pause after a step. With it, space is freed several times as fast as a log can grow.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// The most files that wait. Further ones are freed at once. Each waiting file holds a descriptor.
-/// A cluster node has those to spare: it reserves two for each segment of the log's budget
-/// (`open_files.rs` in the crate `node`).
+/// The most files that wait. Further ones are freed at once. Each waiting file takes a file
+/// descriptor. A cluster node has those to spare: it reserves two for each segment of the log's
+/// budget (`open_files.rs` in the crate `node`).
 const FILES_MAX: usize = 16;
 
 /// Files wait only while their disk has this many times their size free, so no write fails for

@@ -40,25 +40,25 @@ struct OwnFiles {
 /// What the file has: the version of the node's own files at that time, the version of the applied
 /// policy, which shows whether it is whole, and that policy.
 struct Saved {
-    over: u64,
+    own_version: u64,
     policy: PolicySources,
 }
 
 impl Saved {
     fn encode(&self) -> Vec<u8> {
-        let mut out = [self.over, self.policy.version()].map(u64::to_le_bytes).concat();
+        let mut out = [self.own_version, self.policy.version()].map(u64::to_le_bytes).concat();
         self.policy.encode(&mut out);
         out
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let (over, bytes) = bytes.split_first_chunk()?;
+        let (own_version, bytes) = bytes.split_first_chunk()?;
         let (version, mut bytes) = bytes.split_first_chunk()?;
-        let over = u64::from_le_bytes(*over);
+        let own_version = u64::from_le_bytes(*own_version);
         let version = u64::from_le_bytes(*version);
         let policy =
             PolicySources::decode(&mut bytes).filter(|policy| policy.version() == version)?;
-        Some(Self { over, policy })
+        Some(Self { own_version, policy })
     }
 }
 
@@ -78,7 +78,8 @@ pub(super) enum NotApplied {
 }
 
 impl AppliedPolicy {
-    /// Replaces the node's `own` policy and its origin by one that was applied over just that one.
+    /// Replaces `own`, the policy of the node's files and its origin, by the applied policy. It
+    /// does so only if those files are still as they were when that policy was applied.
     pub(super) fn open(
         data: Option<&Path>,
         instance: Option<Arc<InstanceFile>>,
@@ -98,9 +99,9 @@ impl AppliedPolicy {
             StartError::Refused(format!("{path}: {why}; delete the file to start with --policy"))
         };
         let bytes = fs::read(path).map_err(|error| unusable(error.to_string()))?;
-        let Saved { over, policy } =
+        let Saved { own_version, policy } =
             Saved::decode(&bytes).ok_or_else(|| unusable("it is damaged".into()))?;
-        if over != version {
+        if own_version != version {
             return Ok(applied);
         }
 
@@ -165,7 +166,7 @@ impl AppliedPolicy {
             instance.raise_for_language(language)?;
         }
         self.save(Some(Saved {
-            over: own.version,
+            own_version: own.version,
             policy: PolicySources { origin: origin.clone(), texts: files },
         }))?;
         if let Err(error) = service.policies().replace(
@@ -174,10 +175,10 @@ impl AppliedPolicy {
             clock::wall_now(),
             service.policies().numbers(),
         ) {
-            // A first grant has come meanwhile. The next start needs the policy that stays in
-            // force.
+            // A balance that the new policy does not allow has had its first grant since the check
+            // above. The old policy stays in force, so the next start must find it again.
             let policy = PolicySources::of(&service.loaded());
-            self.save(own.are_replaced.then_some(Saved { over: own.version, policy }))?;
+            self.save(own.are_replaced.then_some(Saved { own_version: own.version, policy }))?;
             return Err(error.into());
         }
 
@@ -186,7 +187,8 @@ impl AppliedPolicy {
         Ok(version)
     }
 
-    /// Puts the policy of the node's own files in force, unless one was applied over just that one.
+    /// Puts the policy of the node's own files in force. But an applied policy stays if the files
+    /// have not changed.
     pub(super) fn reload(
         &self,
         service: &Service,

@@ -1,4 +1,4 @@
-//! Pays the arrears of a cluster's node, and keeps the file that tells its next run of them.
+//! Pays the [arrears] of a cluster's node, and keeps the file that tells its next run of them.
 //!
 //! | the node | the file has |
 //! | --- | --- |
@@ -10,6 +10,14 @@
 //! so nothing is paid twice. On a full disk, `spare_file.rs` takes the place of the file. A crash
 //! may leave both, but then one of them has only gaps. While the spare file is in use, the file is
 //! empty. 0.4.0 knows no spare file, takes an empty file for a damaged one, and so leaves a gap.
+//!
+//! If arrears are lost, the [totals] of customers lack units, and get a [gap] that says so. To sign
+//! on or off is to change the [standing] of this node in the log.
+//!
+//! [arrears]: Service::arrears
+//! [totals]: tollkeeper_engine::totals
+//! [gap]: tollkeeper_engine::totals::Gap
+//! [standing]: tollkeeper_engine::totals::Standing
 
 mod spare_file;
 
@@ -69,7 +77,7 @@ struct ArrearsFile {
     service: Arc<Service>,
     path: PathBuf,
     /// The gaps that it has.
-    noted: BTreeMap<LimitId, Span>,
+    written_gaps: BTreeMap<LimitId, Span>,
     is_failing: bool,
 }
 
@@ -79,12 +87,13 @@ impl Arrears {
         let mut file = ArrearsFile {
             service: Arc::clone(service),
             path: data.join(FILE),
-            noted: BTreeMap::new(),
+            written_gaps: BTreeMap::new(),
             is_failing: false,
         };
         file.resume().await;
         service.arrears().set_lasting_runtime(tokio::runtime::Handle::current());
-        // A node that was leaving must be closed before its ports open.
+        // If this node was leaving the cluster when it stopped, the service must learn that before
+        // the ports open.
         service.absences().watch();
 
         let starting = Arc::clone(service);
@@ -133,8 +142,9 @@ impl ArrearsFile {
         }
 
         let at_risk = self.service.arrears().totals_at_risk();
-        // To remove the file takes no space on a full disk.
-        if !self.note(at_risk.clone()).await && !self.write(Vec::new()).await {
+        // If the gaps cannot be written, the file is removed, which works even on a full disk.
+        let are_off_disk = self.write_gaps(at_risk.clone()).await || self.write(Vec::new()).await;
+        if !are_off_disk {
             // The next start may find the same arrears, so this run must not pay them.
             self.service.arrears().take();
             self.service.arrears().resume(&self.service.arrears().after_loss(&at_risk));
@@ -179,11 +189,11 @@ impl ArrearsFile {
             let at_risk = self.service.arrears().totals_at_risk();
             let is_clear = at_risk.is_empty();
             if !self.covers(&at_risk) {
-                self.note(at_risk).await;
+                self.write_gaps(at_risk).await;
             }
             let change = async {
                 sleep(if self.is_failing { RETRY_AFTER } else { LOOK_EVERY }).await;
-                if is_clear && self.noted.is_empty() {
+                if is_clear && self.written_gaps.is_empty() {
                     self.service.arrears().arisen().await;
                 }
             };
@@ -201,7 +211,7 @@ impl ArrearsFile {
         let at_risk = self.service.arrears().totals_at_risk();
         let arrears = self.service.arrears().take();
         if arrears.is_empty() {
-            if !self.noted.is_empty() {
+            if !self.written_gaps.is_empty() {
                 self.write(arrears).await;
             }
         } else if self.write(arrears).await {
@@ -209,27 +219,27 @@ impl ArrearsFile {
                 target: LOG_TARGET,
                 "this node owes the log some corrections, and sends them at its next start"
             );
-        } else if !at_risk.is_empty() && self.note(at_risk).await {
+        } else if !at_risk.is_empty() && self.write_gaps(at_risk).await {
             logging::warn!(target: LOG_TARGET, "the disk has no room for what this node owes, so totals get a gap");
         }
     }
 
     /// Whether the file has these gaps with a second to spare, and none for other limits.
     fn covers(&self, at_risk: &BTreeMap<LimitId, Span>) -> bool {
-        let mut spans = self.noted.values().zip(at_risk.values());
-        self.noted.keys().eq(at_risk.keys())
-            && spans.all(|(noted, span)| noted.from <= span.from && noted.to > span.to)
+        let mut spans = self.written_gaps.values().zip(at_risk.values());
+        self.written_gaps.keys().eq(at_risk.keys())
+            && spans.all(|(gap, span)| gap.from <= span.from && gap.to > span.to)
     }
 
     /// Writes the gaps that a crash would leave. Returns whether that has worked.
-    async fn note(&mut self, mut at_risk: BTreeMap<LimitId, Span>) -> bool {
+    async fn write_gaps(&mut self, mut at_risk: BTreeMap<LimitId, Span>) -> bool {
         for span in at_risk.values_mut() {
             span.to = span.to.saturating_add(AHEAD_SECONDS);
         }
         let gaps = (!at_risk.is_empty()).then(|| self.service.arrears().after_loss(&at_risk));
         let is_written = self.write(gaps.into_iter().collect()).await;
         if is_written {
-            self.noted = at_risk;
+            self.written_gaps = at_risk;
         }
         is_written
     }

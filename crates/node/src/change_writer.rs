@@ -41,7 +41,7 @@ impl ChangeWriter {
         file: ChangeFile,
         service: &Arc<Service>,
         last: u64,
-        sets: impl IntoIterator<Item = ChangeRecord>,
+        counter_changes: impl IntoIterator<Item = ChangeRecord>,
         on_disk_space: Box<dyn FnOnce() + Send>,
     ) -> std::io::Result<Self> {
         service.change_queue().start_saving(last);
@@ -49,12 +49,12 @@ impl ChangeWriter {
         let mut writer = ChangeSaver {
             file,
             service: Arc::clone(&service),
-            sets: VecDeque::new(),
+            counter_changes: VecDeque::new(),
             counters: 0,
             on_disk_space: None,
             snapshot: None,
         };
-        writer.remember(sets);
+        writer.remember(counter_changes);
 
         let (rewritten, _) = writer.rewrite(ChangeBatch::default());
         match rewritten {
@@ -91,10 +91,10 @@ struct ChangeSaver {
     file: ChangeFile,
     service: Arc<Service>,
     /// Changes that set counters, and that are not in every snapshot that a restart may load.
-    sets: VecDeque<ChangeRecord>,
-    /// The number of counters in `sets`.
+    counter_changes: VecDeque<ChangeRecord>,
+    /// The number of counters in `counter_changes`.
     counters: usize,
-    /// It is there from a start on a full disk until the file is written.
+    /// What to call once the file is written, if the node has started on a full disk.
     on_disk_space: Option<Box<dyn FnOnce() + Send>>,
     /// Receives the result of the snapshot that was requested last.
     snapshot: Option<SnapshotReply>,
@@ -181,7 +181,7 @@ impl ChangeSaver {
         for record in records {
             if let count @ 1.. = counters_in(&record.change) {
                 self.counters += count;
-                self.sets.push_back(record);
+                self.counter_changes.push_back(record);
             }
         }
     }
@@ -198,7 +198,7 @@ impl ChangeSaver {
         self.forget();
 
         let in_force = in_force.changes().map(|change| (batch.last, change));
-        let records = self.sets.iter().cloned().chain(records(stamp, in_force));
+        let records = self.counter_changes.iter().cloned().chain(records(stamp, in_force));
         (self.file.rewrite(stamp, records), batch)
     }
 
@@ -206,7 +206,7 @@ impl ChangeSaver {
     fn forget(&mut self) {
         let in_snapshots = self.service.change_queue().in_snapshots();
         let is_in_snapshots = |record: &mut ChangeRecord| record.number <= in_snapshots;
-        while let Some(record) = self.sets.pop_front_if(is_in_snapshots) {
+        while let Some(record) = self.counter_changes.pop_front_if(is_in_snapshots) {
             self.counters -= counters_in(&record.change);
         }
     }

@@ -46,7 +46,10 @@ pub struct ServiceHost {
 }
 
 /// The files of a policy, and what they and the overrides compile to.
-type Compiled = (PolicySources, Result<PreparedPolicy, HostError>);
+struct Compiled {
+    sources: PolicySources,
+    policy: Result<PreparedPolicy, HostError>,
+}
 
 /// A change, as the log has it.
 pub(crate) enum LoggedChange {
@@ -127,14 +130,14 @@ impl ServiceHost {
                     .and_then(|policy| Ok(service.policies().prepare_again(policy, numbers)?)),
                 None => prepare_policy(&sources, &service, numbers),
             };
-            *compiled = Some((sources, policy));
+            *compiled = Some(Compiled { sources, policy });
         }
     }
 
     /// Announces a policy, see [`PolicyStep::Announce`].
     fn announce(&self, sources: PolicySources) -> ChangeResult {
         let version = sources.version();
-        // One at a time. Any other is compiled when its change comes.
+        // Only one policy is compiled ahead at a time. Any other is compiled when its change comes.
         if self.compiled.try_lock().is_ok() {
             let thread = std::thread::Builder::new().name("compile policy".to_owned());
             let _ = thread.spawn(self.compile_ahead(sources));
@@ -186,13 +189,14 @@ fn prepare_policy(
     Ok(service.policies().prepare(policy, numbers)?)
 }
 
-/// What these files were compiled to. A lack of numbers does not count: each node has looked at
-/// another moment, and all must judge the change by the state at its entry.
+/// Takes what these files were compiled to. If that failed for lack of free [`Numbers`], it returns
+/// `None`, and the caller compiles again. Each node has compiled ahead at another moment, but all
+/// must judge the change by the state at its entry.
 fn take_compiled(
     compiled: &mut Option<Compiled>,
     sources: &PolicySources,
 ) -> Option<Result<PreparedPolicy, HostError>> {
-    let (_, policy) = compiled.take_if(|(known, _)| known == sources)?;
+    let policy = compiled.take_if(|known| known.sources == *sources)?.policy;
     Some(policy).filter(|policy| !matches!(policy, Err(HostError::OutOfNumbers(_))))
 }
 
@@ -342,7 +346,8 @@ impl Host for ServiceHost {
         let PeerRequest::History(query) = wire::decode_host_message(request)? else {
             return None;
         };
-        // A store that hangs must not take the slots of votes for ever.
+        // This request shares a connection with votes, which takes only a few requests at a time.
+        // So it must end even if the store of denials hangs.
         let answer =
             tokio::time::timeout(HISTORY_TIME_MAX, self.service.denial_spans().ask(*query));
         Some(Box::pin(async {

@@ -3,7 +3,7 @@
 //!
 //! **Start:** open the data directory, load the policy, restore the last snapshot and the operator
 //! changes since, open the frontends, and then start the threads that save snapshots and changes. A
-//! node of a cluster restores its state from the log instead (`node/cluster.rs`).
+//! node of a cluster restores its state from the log instead (`cluster.rs`).
 //!
 //! **Stop**, on SIGTERM or SIGINT: let the frontends finish what clients have asked, and meanwhile
 //! transfer leadership. Close the admin frontend last so that `/readyz` can report the drain, and

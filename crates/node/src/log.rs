@@ -17,7 +17,7 @@ use tollkeeper_service::{
     UnservedLine,
 };
 
-/// How often changes without a line of their own are counted, see `service/observe/audit.rs`.
+/// How often changes without a line of their own are counted, see `service/src/observe/audit.rs`.
 const COUNT_EVERY: Duration = Duration::from_secs(60);
 
 /// How often to look for limits that are full.

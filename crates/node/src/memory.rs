@@ -34,6 +34,12 @@ const BYTES_PER_THREAD: u64 = 8_000_000;
 /// The budget without a limit. Sums of its parts cannot overflow.
 const BUDGET_BYTES_MAX: u64 = u64::MAX / 4;
 
+/// No counter takes this many times as much in memory as in a snapshot.
+const LOAD_FACTOR_MAX: u64 = 8;
+
+/// Little memory does not lower the default number of workers below this.
+const WORKERS_MIN: usize = 2;
+
 /// While an alarm lasts, it is logged once in so many seconds.
 const ALARM_SECONDS: u32 = 60;
 
@@ -144,10 +150,10 @@ impl Budget {
         let Some(limit) = &self.ceiling else { return Ok(()) };
         let Some(number) = home.last() else { return Ok(()) };
 
-        // No counter takes eight times as much in memory, and most starts need not read the file
-        // twice.
+        // A small file surely fits. So only a large one is read here, and again when it is loaded.
         let bytes = std::fs::metadata(home.path_of(number)).map_or(0, |file| file.len());
-        let verified = (bytes > limit.bytes / 8).then(|| home.read(number).ok()).flatten();
+        let verified =
+            (bytes > limit.bytes / LOAD_FACTOR_MAX).then(|| home.read(number).ok()).flatten();
         let least = verified.map_or(0, |verified| verified.outline().totals.memory_min());
         if least < limit.bytes {
             return Ok(());
@@ -183,9 +189,9 @@ fn has_memory_for(config: &Config, workers: usize) -> bool {
     threads * BYTES_PER_THREAD <= config.capacity.memory_max.or(safe).unwrap_or(u64::MAX)
 }
 
-/// The most workers that fit, up to `most`. It does not go below two.
+/// The most workers that fit, up to `most`. It does not go below [`WORKERS_MIN`].
 fn most_workers(most: NonZeroUsize, fits: impl Fn(usize) -> bool) -> NonZeroUsize {
-    let workers = (1..=most.get()).rev().find(|workers| *workers <= 2 || fits(*workers));
+    let workers = (1..=most.get()).rev().find(|workers| *workers <= WORKERS_MIN || fits(*workers));
     workers.and_then(NonZeroUsize::new).unwrap_or(most)
 }
 
@@ -228,7 +234,8 @@ async fn watch_process(service: &Service) {
         let look = || service.memory().note_resident(memory_limit::resident().unwrap_or_default());
         let mut is_tight = look();
         if service.memory().has_uncounted() {
-            // What is only kept by the allocator must not make the node refuse keys.
+            // The allocator may keep memory that was freed. That must not make the node refuse
+            // keys.
             allocator::give_back_all();
             is_tight = look();
         }
@@ -262,11 +269,11 @@ async fn log_short_reserves(service: &Service) {
     loop {
         seconds.tick().await;
         let version = Some(service.loaded().policy.version());
-        let Some(text) =
-            (version != logged_for).then(|| service.capacity().short_reserves()).flatten()
-        else {
+        if version == logged_for {
             continue;
-        };
+        }
+        let Some(text) = service.capacity().short_reserves() else { continue };
+
         logged_for = version;
         // Few budgets have room for as many counters as the default allows.
         if service.state().table().usage().keys_max == KEYS_MAX {

@@ -104,7 +104,9 @@ fn own_cgroup(mount: &str, groups: &str) -> Option<(PathBuf, PathBuf)> {
     let (location, system) = mount.split_once(" - ")?;
     let has_memory = |list: &str| list.split(',').any(|name| name == "memory");
     let is_version_2 = system.starts_with("cgroup2 ");
-    if !is_version_2 && !has_memory(system.strip_prefix("cgroup ")?.rsplit(' ').next()?) {
+    let controls_memory =
+        is_version_2 || has_memory(system.strip_prefix("cgroup ")?.rsplit(' ').next()?);
+    if !controls_memory {
         return None;
     }
 

@@ -1,5 +1,6 @@
 //! Raises the limit of open files, and divides it. A node that cannot open the next file of its log
-//! must end. So clients only get the descriptors that the log, snapshots, peers and probes leave.
+//! must end. So clients only get the file descriptors that the log, snapshots, peers and probes
+//! leave.
 
 use std::sync::Arc;
 
@@ -129,7 +130,8 @@ impl Needs {
     fn divide(self, limit: usize) -> Division {
         let Self { ports, threads, files } = self;
         let left = limit.saturating_sub(ports * threads * THREAD_FILES);
-        // A high limit leaves more, for a log that is kept. A tiny one must leave some for clients.
+        // The node's own files come first. With a high limit they get a sixteenth of it, because a
+        // log that is never purged needs ever more. With a tiny one, a quarter stays for clients.
         let left = left - files.max(left / 16).min(left * 3 / 4);
 
         let admin = (left / 8).clamp(CONNECTIONS_MIN, ADMIN_MAX);

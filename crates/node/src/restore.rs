@@ -146,7 +146,7 @@ fn restore_changes(
     state: &State,
     wall: UtcTime,
 ) -> Result<(), StartError> {
-    let after = restored.last;
+    let last_in_snapshot = restored.last;
     let Some(read) = home.read_changes()? else { return Ok(()) };
     if read.torn() > 0 {
         logging::info!(
@@ -156,8 +156,9 @@ fn restore_changes(
     }
 
     let last = read.last();
-    restored.last = last.number.max(after);
-    // Only the later file counts. A step of the clock between the two would pass for downtime.
+    restored.last = last.number.max(last_in_snapshot);
+    // The downtime counts from the later of the snapshot and the last change. Otherwise a step of
+    // the wall clock between the two would be taken for downtime.
     if last.time > restored.saved.time {
         restored.time = last.time.after(downtime(restored.saved, last.wall, wall));
     }
@@ -171,7 +172,7 @@ fn restore_changes(
         }
         match record.change {
             OperatorChange::SetCounters(ref counters) => {
-                if record.number > after {
+                if record.number > last_in_snapshot {
                     let is_set = set_again(counters, policy, state);
                     set += usize::from(is_set);
                     refused += usize::from(!is_set);
@@ -179,7 +180,7 @@ fn restore_changes(
                 restored.sets.push(record);
             }
             OperatorChange::Credits(ref credits) => {
-                if record.number > after {
+                if record.number > last_in_snapshot {
                     for order in &credits.orders {
                         state.credits().replay(order, credits.at);
                     }

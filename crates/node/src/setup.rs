@@ -18,7 +18,7 @@ use super::open_files::OpenFiles;
 /// Operators filter the events of this file by this name.
 const LOG_TARGET: &str = "tollkeeper::node";
 
-/// The settings, the certificates that they name, and the descriptors for their ports.
+/// The settings, the certificates that they name, and the file descriptors for their ports.
 pub(super) struct Setup<'c> {
     pub(super) config: &'c Config,
     pub(super) tls: Option<Arc<Tls>>,
@@ -39,15 +39,11 @@ impl<'c> Setup<'c> {
             return Ok(Self { config, tls: None, open_files, memory });
         };
         warn_if_exposed(&directory.join(KEY));
-        let node = config.cluster.as_ref().filter(|cluster| cluster.peer_tls != PeerTls::Off);
-        let node =
-            node.map(|cluster| NodeName { cluster: cluster.name.clone(), number: cluster.node_id });
-        let tls = Tls::load(directory, node).map_err(StartError::Certificates)?;
+        let tls = Tls::load(directory, name_for_peers(config)).map_err(StartError::Certificates)?;
 
-        let needs_certificates = |name| !config.is_open(name) && !config.takes_secrets(name);
-        let closed =
-            config.ports().find(|port| !tls.knows_clients() && needs_certificates(port.name));
-        if let Some(port) = closed {
+        if !tls.knows_clients()
+            && let Some(port) = config.ports().find(|port| needs_certificates(config, port.name))
+        {
             return Err(StartError::Certificates(io::Error::other(format!(
                 "`{}` is {}, so its clients need certificates, but {} has no ca.crt that says \
                  whose certificates count: add it, or start with `--insecure {}` to let in \
@@ -66,6 +62,19 @@ impl<'c> Setup<'c> {
         let tls = self.tls.clone().filter(|_| cluster.peer_tls != PeerTls::Off);
         Tcp { tls, allows_plain: cluster.peer_tls == PeerTls::Accept, addresses: Arc::default() }
     }
+}
+
+/// The name that this node's certificate must have, if the node speaks TLS to its peers.
+fn name_for_peers(config: &Config) -> Option<NodeName> {
+    let cluster = config.cluster.as_ref()?;
+    let uses_tls = cluster.peer_tls != PeerTls::Off;
+    uses_tls.then(|| NodeName { cluster: cluster.name.clone(), number: cluster.node_id })
+}
+
+/// Whether a certificate is the only way for a client to get in at this port.
+fn needs_certificates(config: &Config, port: &str) -> bool {
+    let has_other_way_in = config.is_open(port) || config.takes_secrets(port);
+    !has_other_way_in
 }
 
 /// Warns if other users can read a file or directory with secrets. It is no error, because

@@ -1,10 +1,14 @@
 //! The thread that writes snapshots of the table: at intervals, and when an operator asks.
 //!
-//! A limit that begins to keep totals gets a snapshot at once. Otherwise a crash could lose its
-//! whole series, and so leave nothing that could have a gap.
+//! A limit that begins to keep [totals] gets a snapshot at once. Otherwise a crash could lose its
+//! whole [series]. Then no [gap] could tell operators that units are missing.
 //!
 //! It works in short steps, and after each one it rests for as long as the step took
-//! (`disk::pacer`). So on a busy machine no worker waits for it longer than a step.
+//! ([`pacer`]). So on a busy machine no worker waits for it longer than a step.
+//!
+//! [totals]: tollkeeper_engine::totals
+//! [series]: tollkeeper_engine::totals::Series
+//! [gap]: tollkeeper_engine::totals::Gap
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -138,6 +142,7 @@ fn not_written(error: impl core::fmt::Display) -> SnapshotFailure {
 }
 
 impl SnapshotSaver {
+    /// Writes snapshots until the node stops. Returns whether the disk then has the whole state.
     fn run(mut self, interval: Duration, received: &Receiver<SnapshotRequest>) -> bool {
         Priority::Low.take();
         loop {

@@ -176,7 +176,7 @@ impl Courier {
                     self.end(number, outcome);
                 }
                 None
-            } else if self.outbox.len() > 0 || !self.is_saved || !self.unlogged.is_empty() {
+            } else if self.has_work_left() {
                 notices.recv_timeout(Duration::from_nanos(SLOW_NANOS)).ok()
             } else {
                 self.release_displaced();
@@ -200,6 +200,11 @@ impl Courier {
         }
     }
 
+    /// Whether anything is still to be sent, saved or logged.
+    fn has_work_left(&self) -> bool {
+        self.outbox.len() > 0 || !self.is_saved || !self.unlogged.is_empty()
+    }
+
     fn add_notice(&mut self, notice: &Notice) {
         match body(notice, &self.service.loaded().policy).and_then(message_of) {
             Some(message) => self.add(message),
@@ -207,8 +212,8 @@ impl Courier {
         }
     }
 
-    /// Leaves room in the outbox for other notices, which would displace these. No request brings a
-    /// dropped one back.
+    /// Adds notices of low balances, but leaves room in the outbox, so that other notices do not
+    /// displace them. Unlike those, a notice of a low balance is not made again by a later request.
     fn add_low_balances(&mut self) {
         let falls = self.service.low_balances().take(self.outbox.room_for_backlog());
         if falls.dropped > 0 {
@@ -295,7 +300,8 @@ impl Courier {
         self.save_at = SystemClock::raw() + pause;
         self.is_saved = failure.is_none();
 
-        // A failure to deliver, which is reported in the same place, stays.
+        // The console shows one failure, either of saving or of delivery. A successful save must
+        // clear only the first kind.
         let is_over = self.is_saved && self.service.notices().failure() == self.save_failure;
         let is_new = !self.is_saved && self.save_failure.is_none();
         if is_new || is_over {

@@ -12,7 +12,7 @@ pub(super) const SMALL: Tuning = Tuning {
     quick_nanos_max: 8_000_000,
     callers_min: 4,
     gathered_min: 2,
-    turn_bytes_max: 512,
+    slice_bytes_max: 512,
     log_entries_kept: 50,
     lease: Duration::from_millis(250),
     losses_count_for: Nanos::from_secs(1),

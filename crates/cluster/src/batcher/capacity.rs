@@ -28,8 +28,8 @@ const DEMAND_OF_BYTE: usize = 32;
 const DEMAND_OF_COMMAND: usize = 1024;
 
 /// Says in a group how much memory there is for totals and request ids, unless that cannot matter.
-/// The allowance is encoded as a refusal at a position that no command has, so it refuses none of
-/// the group's requests.
+/// The [allowance](tollkeeper_engine::allowance) is encoded as a refusal at a position that no
+/// command has, so it refuses none of the group's requests.
 pub(super) fn state_allowance(
     state: &State,
     headroom: &Headroom<'_>,
@@ -102,6 +102,8 @@ pub(super) fn refuse_without_capacity(
             Ok(needed) => demand += needed,
             Err(refusal) => proposed.refused.push((position as u32, refusal)),
         }
+
+        // This note concerns the command after it.
         headroom.is_for_account = matches!(command, Command::Notes { .. })
             && Note::decode(&mut { operands.calls }) == Some(Note::Account);
     }

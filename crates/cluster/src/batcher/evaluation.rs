@@ -5,6 +5,9 @@
 //! To *evaluate* a request is to run it against the *store*, which has the keys of Redis clients.
 //! Its *effects* are the writes and the answer that result, and only they go into the log. *Steps*
 //! measure the work of an evaluation.
+//!
+//! A [`Record`] has the effects of a request. With [early replies](crate::early), the frontends'
+//! threads evaluate requests too. They are called workers here.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -76,18 +79,18 @@ impl Evaluation {
     /// Queues the effects of the long request, if the other thread has finished it.
     fn collect_slow_result(
         &mut self,
-        here: &mut Option<Box<Evaluator>>,
+        idle_evaluator: &mut Option<Box<Evaluator>>,
         queue: &mut VecDeque<Proposal>,
     ) {
         if let Some((evaluator, request)) =
             self.slow_result.as_mut().and_then(|slow_result| slow_result.try_recv().ok())
         {
-            *here = Some(evaluator);
+            *idle_evaluator = Some(evaluator);
             self.slow_result = None;
             queue.push_back(self.finish(request));
         }
         debug_assert!(
-            here.is_some() != self.slow_result.is_some(),
+            idle_evaluator.is_some() != self.slow_result.is_some(),
             "the evaluator is either here or on the other thread"
         );
     }
@@ -135,11 +138,11 @@ impl Evaluation {
     ) -> bool {
         let shared = Arc::clone(&self.shared);
         shared.is_wanted.store(true, Ordering::SeqCst);
-        // The worker that has it wakes the batcher.
-        let Ok(mut here) = shared.evaluator.try_lock() else { return false };
+        // If a worker has locked the evaluator, it sees `is_wanted` and wakes the batcher later.
+        let Ok(mut idle_evaluator) = shared.evaluator.try_lock() else { return false };
         shared.is_wanted.store(false, Ordering::Relaxed);
         queue.extend(self.take_gathered(proposals));
-        self.collect_slow_result(&mut here, queue);
+        self.collect_slow_result(&mut idle_evaluator, queue);
 
         // A late request is refused while its caller still waits. So no request takes effect after
         // its caller has given up.
@@ -164,7 +167,7 @@ impl Evaluation {
             }
 
             let may_begin = steps < ANSWER_STEPS && bytes < QUEUED_BYTES_MAX;
-            let Some(mut evaluator) = here.take_if(|_| may_begin) else {
+            let Some(mut evaluator) = idle_evaluator.take_if(|_| may_begin) else {
                 self.waiting.push_front((group, since));
                 break;
             };
@@ -177,7 +180,7 @@ impl Evaluation {
                 let proposal = self.finish(request);
                 bytes += proposal.bytes();
                 queue.push_back(proposal);
-                *here = Some(evaluator);
+                *idle_evaluator = Some(evaluator);
                 continue;
             }
 

@@ -1,12 +1,17 @@
 //! The state of a leader: the [proposals] that wait in its queue, and the entries that it makes of
 //! them.
 //!
-//! See also [shareholders], [rules] and [raw time].
+//! Besides checks and changes, the queue has flushes of [shareholders], and [records] of what Redis
+//! commands have done. With [early replies], the frontends' threads, or workers, make such records
+//! too. The leader gives each entry a [stamp] and [rules], and measures its waits in [raw time].
 //!
 //! [proposals]: crate::Proposals
 //! [shareholders]: tollkeeper_engine::memory::Shareholder
 //! [rules]: crate::versions
 //! [raw time]: crate::Clocks::raw
+//! [stamp]: crate::batcher::clock
+//! [records]: tollkeeper_engine::store::effects::Record
+//! [early replies]: crate::early
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -55,8 +60,9 @@ pub(super) struct LeaderState {
     /// Requests of Redis clients, which go into the queue once they are evaluated.
     pub(super) evaluation: Evaluation,
     pub(super) confirmation: Confirmation,
-    /// Whether entries get early stamps, and have only records. Nothing is evaluated then, so that
-    /// the other proposals soon have their turn.
+    /// Whether entries are stamped in the past, so that records with early replies stay valid. Such
+    /// entries have only records. Nothing is evaluated meanwhile, so that the other proposals need
+    /// not wait long.
     pub(super) is_backdating: bool,
     /// What each other node has forwarded so far.
     received: AHashMap<NodeId, Received>,
@@ -159,7 +165,8 @@ impl LeaderState {
         match proposal {
             Proposal::Group(group) if group.policy == ANY_POLICY => self.evaluation.push(group),
             Proposal::Group(mut group) if before > 0 => {
-                // Each caller has used up a number (`proposals/bundle.rs`).
+                // Each caller in a bundle uses up a sequence number (`proposals/bundle.rs`). So if
+                // proposal 15 follows proposal 12, it has three callers.
                 let numbers = group.id.sequence.saturating_sub(before);
                 group.callers = numbers.clamp(1, BUNDLE_PARTS_MAX as u64) as usize;
                 self.queue.push_back(Proposal::Group(group));
@@ -320,12 +327,19 @@ impl LeaderState {
         let mut commands = 0;
         while let Some(Proposal::Group(_)) = self.queue.front() {
             let Some(Proposal::Group(mut group)) = self.queue.pop_front() else { break };
-            let count = group.body.get(..4).map_or(0, |mut count| count.get_u32_le() as usize);
+            // A body begins with the number of its commands.
+            let count = group
+                .body
+                .get(..size_of::<u32>())
+                .map_or(0, |mut count| count.get_u32_le() as usize);
             let mut needs = Demand::default();
-            if !is_of_shareholder(&group.body) && !matches!(group.policy, ANY_POLICY | TOO_NEW) {
+            let is_never_refused =
+                is_of_shareholder(&group.body) || matches!(group.policy, ANY_POLICY | TOO_NEW);
+            if !is_never_refused {
                 if has_other_window(&group.body, now) {
-                    // It was resolved by another time. All nodes find the group stale, and it is
-                    // resolved again.
+                    // The group was resolved for another calendar window than that of `now`.
+                    // Without a policy, all nodes find it stale, and its own node resolves it
+                    // again.
                     group.policy = NO_POLICY;
                 }
                 needs = refuse_without_capacity(&table, &mut headroom, &mut group, count, now);

@@ -39,8 +39,9 @@ impl<SM: RaftStateMachine<TypeConfig>> Batcher<SM> {
     }
 
     fn offer(&mut self) -> Option<Offer> {
-        // A rival of the same election may still depose this leader. One failover would then lose
-        // twice.
+        // For one election timeout, another candidate of the same election may still depose this
+        // leader. If it replied early meanwhile, one failover could lose the replies of two
+        // leaders.
         let contested_nanos = self.proposals.timing().election.as_nanos() as u64;
         if self.clocks.raw() < self.elected.ready_at + contested_nanos {
             return None;

@@ -332,5 +332,12 @@ impl ProposedGroup {
     }
 }
 
+/// Why the leader refused the command at this position of a group, if it did.
+pub(crate) fn refusal_at(refused: &[(u32, Refusal)], position: usize) -> Option<Refusal> {
+    let position = u32::try_from(position).ok()?;
+    let index = refused.binary_search_by_key(&position, |(position, _)| *position).ok()?;
+    Some(refused[index].1)
+}
+
 #[cfg(test)]
 mod tests;

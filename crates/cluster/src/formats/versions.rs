@@ -102,7 +102,8 @@ const VERSIONS: &[Version] = &[
         change: OperatorChange::has_layer,
         ..FIRST
     },
-    // Nodes send new notes and late charges on links only once these rules have begun.
+    // Nodes send the new kinds of notes, and late charges on the limits of a chain, only once these
+    // rules have begun. So this row need not look for them.
     Version {
         rules: BILLING_RULES,
         protocol: 9,
@@ -161,8 +162,9 @@ pub(crate) const UNITS_RULES: u8 = 6;
 /// charges, and a bound on write-offs.
 pub(crate) const SKIPS_RULES: u8 = 7;
 
-/// From these rules on, totals are kept as `engine::totals` describes it, and not as 0.3.0 kept
-/// them. Any entry may change a total, so all have these rules once every member knows them.
+/// From these rules on, totals are kept as [`tollkeeper_engine::totals`] describes it, and not as
+/// 0.3.0 kept them. Any entry may change a total, so all have these rules once every member knows
+/// them.
 pub const BILLING_RULES: u8 = 8;
 
 /// From these rules on, reservations make holds. No command shows that, so all entries have these
@@ -176,6 +178,9 @@ pub const BATCH_RULES: u8 = 6;
 /// change do not show the second, because it depends on the policy. So the node that is asked must
 /// check it.
 pub const OVERRIDE_RULES: u8 = 7;
+
+/// The mark of a group that every version can apply.
+const FIRST_RULES_MARK: u8 = 0;
 
 /// The last rules that have nothing new for groups. The mark of a group counts from here.
 const UNMARKED_RULES: u8 = 3;
@@ -216,7 +221,7 @@ pub(crate) fn mark_of(group: &Group) -> u8 {
     let is_plain_charge =
         |charge: &Charge| charge.on == ChargeOn::Allow && !charge.quota.has_long_period();
     if group.commands.iter().all(is_plain_check) && group.charges.iter().all(is_plain_charge) {
-        return 0;
+        return FIRST_RULES_MARK;
     }
 
     let rules = newest(|version| {
@@ -229,7 +234,7 @@ pub(crate) fn mark_of(group: &Group) -> u8 {
 
 /// The rules that a group with this mark needs.
 pub(crate) fn rules_of_mark(mark: u8) -> u8 {
-    if mark == 0 { FIRST.rules } else { mark.saturating_add(UNMARKED_RULES) }
+    if mark == FIRST_RULES_MARK { FIRST.rules } else { mark.saturating_add(UNMARKED_RULES) }
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@
 //! Step 2 fails if the members have changed since before step 1. So no number is committed twice,
 //! only one process can take it, and a [learner] that is dropped can no longer be taken. After a
 //! crash at any step, a leader begins again with another number, or goes on with step 4.
+//!
 //! [learner]: crate::CatchUp::Learns
 
 use std::sync::Weak;
@@ -33,7 +34,7 @@ use crate::types::{Flaw, LogId, Member, Membership, NodeId, SEATS, seat_of};
 const LOG_TARGET: &str = "tollkeeper::cluster::seats";
 
 /// How often the leader looks at the seats.
-const ROUND: Duration = Duration::from_secs(1);
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Why a seat has no new node yet.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -123,7 +124,8 @@ impl<'a> Seats<'a> {
         is_applied.then_some(Self { leader, members, identity })
     }
 
-    /// One round of a leader. `before` is the entry of the members in the last round.
+    /// Does what is due on each seat. `before` is the log entry that had the members at the
+    /// leader's last look.
     async fn tend_all(&self, before: Option<LogId>) -> Result<(), SeatError> {
         if self.members.get_joint_config().len() > 1 {
             // A change of the voters has two entries. A leader may die between them.
@@ -157,8 +159,8 @@ impl<'a> Seats<'a> {
             return self.leader.promote(node).await.map(drop).map_err(SeatError::Refused);
         }
 
-        // The old data may be back, as after a volume that was not mounted. Only a new answer shows
-        // that.
+        // The seat's old node may be back with its data, for example if its volume was only not
+        // mounted. If it answers now, the silent learner that was to replace it is removed.
         match self.members.voter_ids().find(|voter| seat_of(*voter) == seat) {
             Some(old) if self.leader.ask_status(old).await.is_some() => {
                 self.change(ChangeMembers::RemoveNodes([node].into())).await
@@ -205,7 +207,7 @@ pub async fn keep_seats(running: Weak<ClusterNode>, identity: InstanceIdentity) 
     let mut before = None;
     let mut logged = None;
     loop {
-        sleep_until(tick.next(ROUND)).await;
+        sleep_until(tick.next(LOOK_EVERY)).await;
         let Some(running) = running.upgrade() else { return };
         let Some(seats) = Seats::settled(&running, identity) else { continue };
 

@@ -1,9 +1,13 @@
 //! Alarms: what an operator must act on. The log, `cluster status` and the metrics all take them
 //! from here, and `docs/operating/troubleshooting.md` has a row for each.
 //!
-//! See also [flaws].
+//! The monitor asks for them in each [round]. Among their causes are the [flaws] of peers,
+//! [write-offs], and the lack of [early replies].
 //!
 //! [flaws]: crate::Flaw
+//! [round]: super::monitor
+//! [write-offs]: tollkeeper_engine::memory
+//! [early replies]: crate::early
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;

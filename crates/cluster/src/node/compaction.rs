@@ -110,7 +110,7 @@ pub(super) async fn keep_budget(node: Weak<ClusterNode>, home: SharedHome, tick:
     let mut snapshots = RecentSnapshots::default();
     let mut full_for = Duration::ZERO;
     let mut pause = Duration::ZERO;
-    let mut seen = None;
+    let mut last_progress = None;
     let mut applied = 0;
     let mut is_idle = false;
     let mut handover = Handover::default();
@@ -142,15 +142,16 @@ pub(super) async fn keep_budget(node: Weak<ClusterNode>, home: SharedHome, tick:
         let new_entries = raft.applied.saturating_sub(applied);
         applied = raft.applied;
         let progress = Some((raft.snapshot, raft.purged));
-        let is_compacting = core::mem::replace(&mut seen, progress) != progress;
-        is_idle = new_entries <= IDLE_ENTRIES_MAX && !is_compacting && !is_full && pause.is_zero();
+        let is_compacting = core::mem::replace(&mut last_progress, progress) != progress;
+        let is_busy = new_entries > IDLE_ENTRIES_MAX || is_compacting || is_full;
+        is_idle = !is_busy && pause.is_zero();
         snapshots.note(raft.snapshot);
 
         let RecentSnapshots { last, previous } = snapshots;
         let allowed = disk.log_room().min(disk.log_max.unwrap_or(u64::MAX));
         let purge = if is_full || disk.log >= allowed / 4 * 3 { last } else { previous };
-        let kept = node.proposals.tuning().log_entries_kept;
-        let purge = purge.max(last.and_then(|last| last.checked_sub(kept)));
+        let entries_max = node.proposals.tuning().log_entries_kept;
+        let purge = purge.max(last.and_then(|last| last.checked_sub(entries_max)));
         if let Some(index) = purge.filter(|_| disk.log_max.is_some() && purge > raft.purged) {
             let _ = node.raft.trigger().purge_log(index).await;
         }

@@ -11,11 +11,11 @@
 //!
 //! Asking all members once is a *round*. An idle follower skips every other one.
 //!
-//! See also [seats].
+//! A node does not ask other members on its own [seat], because they have its own address.
 //!
 //! [slow tick]: crate::timing::tick::Tick::SLOW
 //! [link]: crate::peer::link
-//! [seats]: crate::seat_of
+//! [seat]: crate::seat_of
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -115,7 +115,8 @@ pub(super) async fn monitor(running: Weak<ClusterNode>, tick: Tick) {
         note_own(&running, &voters);
 
         let next_round = tick.next(STATUS_INTERVAL);
-        if core::mem::replace(&mut round_at, next_round) == next_round {
+        let is_between_rounds = core::mem::replace(&mut round_at, next_round) == next_round;
+        if is_between_rounds {
             // A node that has just started, or was cut off, needs the clocks before it can lead.
             if running.must_lead().is_ok() && running.clock().is_none() {
                 ask_all(&running, &others, &voters).await;
@@ -283,9 +284,14 @@ fn note_own(running: &ClusterNode, voters: &[NodeId]) {
     running.vitals.report.cannot_forward.store(cannot_forward, Ordering::Relaxed);
 
     let flushed = running.raft.watch_log_progress().get().and_then(|point| point.last_log_id);
-    // Ids compare by their leaders first. Entries of an earlier leader may be on their way out.
-    let kept = running.proposals.applied().log_id.filter(|applied| Some(*applied) <= flushed);
-    running.vitals.report.kept.fetch_max(kept.map_or(0, |kept| kept.index), Ordering::Relaxed);
+    // The last applied entry is durable if the disk has it. Ids compare by their leaders first, so
+    // a higher index of an earlier leader does not count: that entry may be about to be removed.
+    let durable = running.proposals.applied().log_id.filter(|applied| Some(*applied) <= flushed);
+    running
+        .vitals
+        .report
+        .durable_index
+        .fetch_max(durable.map_or(0, |log_id| log_id.index), Ordering::Relaxed);
 
     let raw = running.clocks.raw();
     if let Some(now) = running.proposals.applied().now_at(raw) {
@@ -320,7 +326,7 @@ async fn check_complaints(
     let complaints = {
         let statuses = running.peer_statuses.lock().unwrap_or_else(PoisonError::into_inner);
         let complains = |node: &&NodeId| {
-            statuses.get(node).is_some_and(|peer| peer.fast_clock == metrics.current_term)
+            statuses.get(node).is_some_and(|peer| peer.fast_clock_term == metrics.current_term)
         };
         voters.iter().filter(complains).count()
     };

@@ -2,6 +2,8 @@
 //!
 //! All nodes watch the [`Registry`] for shareholders that have fallen silent. A node that stops or
 //! is removed first gives up its shares, so that they do not count as spent.
+//!
+//! [`tollkeeper_engine::memory`] explains flushes, write-offs and their bound.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -32,7 +34,7 @@ const LOSSES_MAX: usize = 2;
 /// How often a stopping node looks whether the shareholders have left.
 const LEAVE_INTERVAL: Duration = Duration::from_millis(2);
 
-/// What [`keep_shares`] remembers between its rounds.
+/// What [`keep_shares`] remembers between its looks at the registry.
 #[derive(Default)]
 struct ShareKeeper {
     /// The random number of this run, from which its shareholder ids derive.
@@ -63,8 +65,8 @@ pub(super) async fn keep_shares(node: Weak<ClusterNode>, incarnation: u64) {
         let look = move || (keeper.tend(&node), keeper);
         let looked = if shareholder.is_free() { Ok(look()) } else { run_blocking(look).await };
         // `run_blocking` fails only while the node stops.
-        let Ok((next, kept)) = looked else { return };
-        keeper = kept;
+        let Ok((next, returned)) = looked else { return };
+        keeper = returned;
         select! {
             () = shareholder.wake.notified() => {}
             () = sleep_until(after(next.unwrap_or_default())), if next.is_some() => {}
@@ -163,7 +165,8 @@ impl ClusterNode {
     pub(crate) async fn take_shares_back(&self, node: NodeId) {
         let shareholders = || self.host.state().registry().shareholders().to_vec();
         let has_shares = || shareholders().iter().any(|shareholder| shareholder.node == node);
-        if shareholders().is_empty() || node != self.proposals.node() && !self.links.is_up(node) {
+        let is_reachable = || node == self.proposals.node() || self.links.is_up(node);
+        if shareholders().is_empty() || !is_reachable() {
             return;
         }
 

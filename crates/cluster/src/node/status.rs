@@ -2,7 +2,7 @@
 //!
 //! *Cluster time* is the time that leaders write into entries.
 //!
-//! See also [raw time].
+//! A status that arrives is stamped with the [raw time] of its receiver.
 //!
 //! [raw time]: crate::Clocks::raw
 
@@ -14,6 +14,7 @@ use tollkeeper_platform::clock::ClockReport;
 use crate::host::{Clocks, Host};
 use crate::proposals::Proposals;
 use crate::vitals::Vitals;
+use crate::vitals::report::Checksum;
 
 /// What a node reports about itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,7 +30,7 @@ pub struct NodeStatus {
     /// The number of counters in its table.
     pub keys: u64,
     /// The leader's term, if this node finds that the leader's clock runs fast; otherwise 0.
-    pub fast_clock: u64,
+    pub fast_clock_term: u64,
     /// The readings of its clocks. Older versions send neither these nor the following fields.
     pub clock: Option<ClockReport>,
     /// Whether it could serve as the leader: it is connected to a majority, and its log can grow.
@@ -38,10 +39,11 @@ pub struct NodeStatus {
     pub cannot_forward: bool,
     /// Whether it gives early replies while it leads.
     pub replies_early: bool,
-    /// The random number of its present run. Older versions give 0 for this and for `kept`.
+    /// A random number that it chose when it started. Older versions give 0 for this and for
+    /// `durable_index`.
     pub incarnation: u64,
     /// The index of a committed entry that it has on disk.
-    pub kept: u64,
+    pub durable_index: u64,
 }
 
 /// First byte of the peer request that asks a node for its status.
@@ -70,7 +72,7 @@ impl NodeStatus {
         let reading = clocks.read();
         let passed = reading.raw.saturating_sub(applied.raw);
         let time = applied.now.time.as_nanos().saturating_add(passed);
-        let (hashed_at, hash) = vitals.report.checksum().unwrap_or_default();
+        let Checksum { index: hashed_at, hash } = vitals.report.checksum().unwrap_or_default();
 
         let counted =
             applied.now_at(reading.raw).filter(|_| vitals.majority_clock().has_caught_up());
@@ -82,21 +84,21 @@ impl NodeStatus {
             hashed_at,
             hash,
             keys: host.state().table().keys(),
-            fast_clock: vitals.report.fast_clock(),
+            fast_clock_term: vitals.report.fast_clock_term(),
             clock: Some(ClockReport { system: reading.wall, counted, raw: reading.raw }),
             can_lead: vitals.report.can_lead.load(Ordering::Relaxed),
             cannot_forward: vitals.report.cannot_forward.load(Ordering::Relaxed),
             replies_early: vitals.report.replies_early.load(Ordering::Relaxed),
             incarnation: proposals.incarnation(),
-            kept: vitals.report.kept.load(Ordering::Relaxed),
+            durable_index: vitals.report.durable_index.load(Ordering::Relaxed),
         }
     }
 
     /// The answer to `request`.
     pub(super) fn encode(&self, request: &[u8]) -> Bytes {
         let mut out = BytesMut::new();
-        let Self { ahead_nanos, applied, hashed_at, hash, keys, fast_clock, .. } = *self;
-        for word in [ahead_nanos, applied, hashed_at, hash, keys, fast_clock] {
+        let Self { ahead_nanos, applied, hashed_at, hash, keys, fast_clock_term, .. } = *self;
+        for word in [ahead_nanos, applied, hashed_at, hash, keys, fast_clock_term] {
             out.put_u64_le(word);
         }
 
@@ -108,7 +110,7 @@ impl NodeStatus {
             let replies_early = if self.replies_early { REPLIES_EARLY } else { 0 };
             out.put_u64_le(can_lead | cannot_forward | replies_early);
             out.put_u64_le(self.incarnation);
-            out.put_u64_le(self.kept);
+            out.put_u64_le(self.durable_index);
         }
         out.freeze()
     }
@@ -122,7 +124,7 @@ impl NodeStatus {
             hashed_at: next_word()?,
             hash: next_word()?,
             keys: next_word()?,
-            fast_clock: next_word()?,
+            fast_clock_term: next_word()?,
             ..Self::default()
         };
 
@@ -137,7 +139,7 @@ impl NodeStatus {
 
         status.replies_early = flags & REPLIES_EARLY != 0;
         status.incarnation = next_word().unwrap_or_default();
-        status.kept = next_word().unwrap_or_default();
+        status.durable_index = next_word().unwrap_or_default();
         Some(status)
     }
 

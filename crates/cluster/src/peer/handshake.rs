@@ -9,7 +9,8 @@
 //!
 //! A node *waits* while it has no data and has not joined a cluster.
 //!
-//! See also [runs] and [rules].
+//! The introductions show whether one of the two [runs] has lost data or is a clone. A node whose
+//! release is too old for the [rules] of the log is refused too.
 //!
 //! [runs]: crate::peer::runs
 //! [rules]: crate::versions
@@ -344,7 +345,8 @@ pub(super) async fn accept(
             connection.flush().await.map(|()| hello)
         }
         Err(refusal) => {
-            // Only a node that knows the cluster's name and id can have been removed.
+            // Details go only to nodes that have given the cluster's name and id. `check_hello`
+            // answers `Removed` only after it has compared both.
             let detail = match refusal.reason {
                 Reason::Removed => refusal.detail.clone(),
                 Reason::Version if is_of_cluster => refusal.detail.clone(),
@@ -392,10 +394,8 @@ pub(super) fn check_hello(hello: &Hello, local: &LocalNode) -> Result<u16, Hands
     if local.removed.borrow().contains(&from) {
         return Err(removed(from, local));
     }
-    if local.removed.borrow().contains(&seat_of(from))
-        && !local.reuses_seats.load(Relaxed)
-        && !lock(&local.members).contains(&from)
-    {
+    let may_use_seat = || local.reuses_seats.load(Relaxed) || lock(&local.members).contains(&from);
+    if local.removed.borrow().contains(&seat_of(from)) && !may_use_seat() {
         // This node may just be behind. So the reason is not `Removed`, at which the peer may
         // delete its data.
         let detail = format!(

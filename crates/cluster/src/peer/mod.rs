@@ -16,7 +16,8 @@
 //! module decides nothing. No bytes of a peer cause a panic, or make a buffer larger than the
 //! maxima of `wire`. Every queue has a maximum.
 //!
-//! `runs` tells the processes of one node apart, and [`crate::versions`] says what a peer knows.
+//! `runs` notices a peer that has lost data, or has been started twice. Peers may have different
+//! releases, and [`crate::versions`] says which entries each of them can apply.
 
 mod addresses;
 mod append_stream;
@@ -50,7 +51,7 @@ use tokio::task::AbortHandle;
 use tollkeeper_platform::logging;
 
 use crate::formats::entry::Malformed;
-use crate::formats::versions::rules_of_protocol;
+use crate::formats::versions::{FIRST_RULES, rules_of_protocol};
 use crate::formats::wire::{ASK_BYTES_MAX, read_numbered};
 use crate::timing::Timing;
 use crate::timing::tick::Tick;
@@ -73,6 +74,8 @@ use runs::{HAS_NO_LOG, Runs};
 pub const PEERS_MAX: usize = 32;
 /// The protocol version of a peer to which this node has not connected yet.
 const NO_VERSION: u16 = 0;
+/// Connections are numbered from here on.
+const FIRST_CONNECTION: u64 = 1;
 
 /// The node that has sent a peer request.
 #[derive(Clone, Copy, Debug)]
@@ -120,9 +123,10 @@ pub trait PeerHandler: Send + Sync + 'static {
         Ok(())
     }
 
-    /// The rules that every entry of the log has by now. A node that does not know them is refused.
+    /// The version of the [rules](crate::versions) by which all new log entries are applied. A peer
+    /// whose release is too old to know these rules is refused.
     fn begun_rules(&self) -> u8 {
-        1
+        FIRST_RULES
     }
 
     /// Whether the log can take entries with requests, after `bytes` more.
@@ -140,7 +144,7 @@ pub trait PeerHandler: Send + Sync + 'static {
         HAS_NO_LOG
     }
 
-    /// The peer `by` knows that something is wrong with this node, which must not go on.
+    /// The peer `by` has found a [`Flaw`] of this node, which must not go on.
     fn on_flaw(&self, _by: NodeId, _flaw: Flaw) {}
 
     /// Raft accepted a heartbeat of the leader, which has committed its log up to this index.
@@ -207,14 +211,14 @@ impl Peer {
 /// A peer, and the tasks that keep its connections. Dropping it ends the tasks.
 struct KnownPeer {
     peer: Arc<Peer>,
-    tasks: [AbortHandle; 2],
+    control_task: AbortHandle,
+    link_task: AbortHandle,
 }
 
 impl Drop for KnownPeer {
     fn drop(&mut self) {
-        for task in &self.tasks {
-            task.abort();
-        }
+        self.control_task.abort();
+        self.link_task.abort();
     }
 }
 
@@ -235,7 +239,7 @@ impl Peers {
             counts: Arc::default(),
             callbacks: Callbacks::new(),
             runs: Runs::default(),
-            connections: AtomicU64::new(1),
+            connections: AtomicU64::new(FIRST_CONNECTION),
             tick: Tick::start(),
             timing,
         };
@@ -290,10 +294,10 @@ impl Peers {
         }
     }
 
-    /// Notes the status of a peer: its run, and the index `kept` of a committed entry that it has
-    /// on disk.
-    pub(super) fn note_status(&self, node: NodeId, incarnation: u64, kept: u64) {
-        self.0.environment.runs.note_status(node, incarnation, kept);
+    /// Notes the [incarnation](runs) of a peer, and the index of a committed entry that it has on
+    /// disk.
+    pub(super) fn note_status(&self, node: NodeId, incarnation: u64, durable_index: u64) {
+        self.0.environment.runs.note_status(node, incarnation, durable_index);
     }
 
     /// Notes that a member has answered like a node that waits to join, and so may have lost its
@@ -307,8 +311,8 @@ impl Peers {
         self.0.environment.runs.flaws()
     }
 
-    /// The highest rules for log entries that a node knows, or knew when this node last connected
-    /// to it. `None`: it has not connected since it started.
+    /// The newest [rules](crate::versions) that a node knew when this node last connected to it.
+    /// Returns `None` if this node has not connected to it since it started.
     pub fn rules_of(&self, node: NodeId) -> Option<u8> {
         if node == self.local().node {
             return Some(rules_of_protocol(self.local().version_max));
@@ -408,9 +412,9 @@ impl Peers {
                 let environment = &self.0.environment;
                 let control = control::run(Arc::clone(environment), Arc::clone(&peer), calls);
                 let link = link::run(Arc::clone(environment), Arc::clone(&peer));
-                let tasks =
-                    [tokio::spawn(control), tokio::spawn(link)].map(|task| task.abort_handle());
-                slot.insert(KnownPeer { peer: Arc::clone(&peer), tasks });
+                let control_task = tokio::spawn(control).abort_handle();
+                let link_task = tokio::spawn(link).abort_handle();
+                slot.insert(KnownPeer { peer: Arc::clone(&peer), control_task, link_task });
                 Ok(peer)
             }
         }

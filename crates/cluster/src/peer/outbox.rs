@@ -61,9 +61,9 @@ pub(super) struct Outbox<S> {
     /// The commit index that was sent. `None` before the first request, which must not wait.
     commit_sent: Option<u64>,
     /// The index of the last entry that concerns the follower.
-    concerned: u64,
+    last_concerning: u64,
     /// An entry before this time follows the last one closely.
-    close_until: Moment,
+    busy_until: Moment,
     /// Whether the last entry followed the one before it closely.
     is_busy: bool,
     /// Whether a majority had the follower's last entry before the follower did.
@@ -82,8 +82,8 @@ impl<S> Outbox<S> {
             due_at: now,
             committed: 0,
             commit_sent: None,
-            concerned: 0,
-            close_until: now,
+            last_concerning: 0,
+            busy_until: now,
             is_busy: false,
             is_spare: false,
         }
@@ -100,7 +100,7 @@ impl<S> Outbox<S> {
     }
 
     fn is_unconcerned(&self) -> bool {
-        self.is_busy && self.commit_sent >= Some(self.concerned)
+        self.is_busy && self.commit_sent >= Some(self.last_concerning)
     }
 
     /// Adds a request to the one that is buffered. Returns `true` if the merged request may wait,
@@ -115,7 +115,7 @@ impl<S> Outbox<S> {
         self.committed = request.leader_commit.map_or(0, |log_id| log_id.index);
         if self.commit_sent.is_none() {
             // An earlier stream may have sent entries that concern the follower.
-            self.concerned = request.prev_log_id.map_or(0, |log_id| log_id.index);
+            self.last_concerning = request.prev_log_id.map_or(0, |log_id| log_id.index);
         }
 
         for entry in &request.entries {
@@ -124,15 +124,15 @@ impl<S> Outbox<S> {
                 _ => None,
             };
             if !bytes.is_some_and(|bytes| has_only_checks_of_others(bytes, self.follower)) {
-                self.concerned = entry.log_id.index;
+                self.last_concerning = entry.log_id.index;
             }
             self.buffered_bytes += bytes.map_or(0, |bytes| bytes.len());
         }
 
         let has_entries = !request.entries.is_empty();
         if has_entries {
-            self.is_busy = now < self.close_until;
-            self.close_until = now + DELAY;
+            self.is_busy = now < self.busy_until;
+            self.busy_until = now + DELAY;
         }
 
         match &mut self.buffered {

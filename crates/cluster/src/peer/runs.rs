@@ -61,7 +61,7 @@ pub(super) struct Runs(Mutex<BTreeMap<NodeId, PeerRecord>>);
 #[derive(Default)]
 struct PeerRecord {
     /// The index of a committed entry that the peer has had on disk.
-    kept: u64,
+    durable_index: u64,
     /// This node's vote at the peer's last acknowledgement, and the index of the acknowledged
     /// entry.
     acknowledged: Option<(Vote, u64)>,
@@ -103,7 +103,7 @@ impl Runs {
             Some(rival) if rival.is_clone() => rival.incarnation,
             _ => NO_CLONE,
         };
-        Introduction { knows: known.kept, clone, ..Introduction::default() }
+        Introduction { knows: known.durable_index, clone, ..Introduction::default() }
     }
 
     /// Compares the introductions of both ends. `caller` is the peer's address if it has connected.
@@ -165,17 +165,16 @@ impl Runs {
     pub(super) async fn replaced(&self, node: NodeId, incarnation: Option<u64>) {
         let linked = || lock(&self.0).get(&node).and_then(|known| known.linked);
         // At first, the link may still lead to an earlier run.
-        let known = [None, incarnation, linked()];
-        while known.contains(&linked()) {
+        let old_runs = [None, incarnation, linked()];
+        while old_runs.contains(&linked()) {
             tokio::time::sleep(Tick::SLOW).await;
         }
     }
 
-    /// Notes the status of a peer: its run, and the index `kept` of a committed entry that it has
-    /// on disk.
-    pub(super) fn note_status(&self, node: NodeId, incarnation: u64, kept: u64) {
+    /// Notes what a peer has said in its status: which run it is, and what it has on disk.
+    pub(super) fn note_status(&self, node: NodeId, incarnation: u64, durable_index: u64) {
         self.update(node, |known| {
-            known.kept = known.kept.max(kept);
+            known.durable_index = known.durable_index.max(durable_index);
             known.empty_answers = 0;
             let rival = known.rival.as_mut().filter(|rival| rival.incarnation != incarnation);
             if let Some(rival) = rival {
@@ -193,7 +192,7 @@ impl Runs {
     /// up to the index `committed`.
     pub(super) fn note_acknowledged(&self, node: NodeId, vote: Vote, index: u64, committed: u64) {
         self.update(node, |known| {
-            known.kept = known.kept.max(index.min(committed));
+            known.durable_index = known.durable_index.max(index.min(committed));
             known.acknowledged = Some((vote, index));
         });
     }
@@ -209,7 +208,7 @@ impl Runs {
     pub(super) fn note_lost(&self, node: NodeId) {
         self.update(node, |known| {
             // This is above every real index, but a node that waits to join still passes.
-            known.kept = HAS_NO_LOG - 1;
+            known.durable_index = HAS_NO_LOG - 1;
             known.is_older = true;
         });
     }

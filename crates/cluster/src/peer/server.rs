@@ -51,7 +51,7 @@ impl Peers {
     where
         M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
     {
-        self.serve_if(listener, Some(raft)).await;
+        self.accept_peers(listener, Some(raft)).await;
     }
 
     /// Like [`Peers::serve`], for a node that has not joined a cluster. It has no Raft, so it only
@@ -60,10 +60,10 @@ impl Peers {
     where
         M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
     {
-        self.serve_if::<M>(listener, None).await;
+        self.accept_peers::<M>(listener, None).await;
     }
 
-    async fn serve_if<M>(&self, listener: Box<dyn Listen>, raft: Option<Raft<M>>)
+    async fn accept_peers<M>(&self, listener: Box<dyn Listen>, raft: Option<Raft<M>>)
     where
         M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotFile>,
     {
@@ -76,8 +76,9 @@ impl Peers {
             connections: Semaphore::new(CONNECTIONS_MAX),
         });
 
-        // The newest connections. One that is dropped from here gives up, unless its handshake is
-        // done. So whoever never ends a handshake keeps no peer out.
+        // This has a sender for each of the newest connections. Dropping one closes its connection,
+        // unless the handshake is done. So callers that never end their handshakes cannot keep a
+        // peer out.
         let mut newest: VecDeque<oneshot::Sender<_>> = VecDeque::new();
         let mut is_failing = false;
         // Dropping this set ends all its tasks.

@@ -1,4 +1,4 @@
-//! Followed groups that a leader has taken, and whose outcome has not come in time.
+//! [Followed groups](super) that a leader has taken, and whose outcome has not come in time.
 //!
 //! Their callers have had an answer, and a bill depends on what the log makes of them. They are not
 //! forwarded again. Each ends when this node applies it, or knows that it never will.

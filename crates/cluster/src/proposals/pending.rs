@@ -1,4 +1,4 @@
-//! One proposal that waits for its outcome.
+//! One [proposal](super::Proposals) that waits for its outcome.
 
 use bytes::{Bytes, BytesMut};
 use tokio::sync::oneshot;
@@ -9,6 +9,9 @@ use crate::formats::entry::{decode_group, encode_group};
 use crate::host::ChangeRefusal;
 
 use super::callers::Callers;
+
+/// An encoded group begins with the number of its commands. These bytes say that it has none.
+const NO_COMMANDS: [u8; 4] = 0_u32.to_le_bytes();
 
 /// What a caller submits to the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,10 +34,10 @@ impl ProposalPayload {
         Self::Group { policy, body: body.freeze() }
     }
 
-    /// Whether it is a request of Redis clients. A probe needs no policy either, but has no
-    /// command.
+    /// Whether it is a request of Redis clients. Such a group is valid under any policy. So is a
+    /// [probe](super), but that has no command.
     pub(super) fn is_for_store(&self) -> bool {
-        matches!(self, Self::Group { policy: ANY_POLICY, body } if !body.starts_with(&[0; 4]))
+        matches!(self, Self::Group { policy: ANY_POLICY, body } if !body.starts_with(&NO_COMMANDS))
     }
 
     pub(super) fn bytes(&self) -> usize {

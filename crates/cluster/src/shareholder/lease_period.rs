@@ -25,7 +25,7 @@ use crate::proposals::Proposals;
 
 /// The most commands and charges in one group. Such a group stays below the limit on a group's
 /// bytes.
-const GROUP_PARTS_MAX: usize = 2048;
+const COMMANDS_AND_CHARGES_MAX: usize = 2048;
 
 /// While this many batches are unapplied, units stay in the journals. Once the journals are full,
 /// checks use the log.
@@ -165,10 +165,9 @@ impl LeasePeriod {
     /// Gives a step the next number, and appends it to the last group, or to a new one if that is
     /// full.
     fn push_step(&mut self, groups: &mut Vec<Group>, step: ShareholderStep, charges: &[Charge]) {
-        if groups
-            .last()
-            .is_some_and(|group| group.commands.len() + group.charges.len() >= GROUP_PARTS_MAX)
-        {
+        if groups.last().is_some_and(|group| {
+            group.commands.len() + group.charges.len() >= COMMANDS_AND_CHARGES_MAX
+        }) {
             groups.push(Group::default());
         }
 
@@ -219,7 +218,8 @@ impl LeasePeriod {
         self.send(&[], pending.collect(), ShareholderStep::Flush { seen: closing }, submitter);
     }
 
-    /// How often the lease is renewed. With a slow log, it could end between the rarer renewals.
+    /// How often the lease is renewed. An idle shareholder renews it less often, but only if the
+    /// log is quick. Otherwise the lease could end before its renewal is applied.
     pub(super) fn renewal(&self, lease: Lease, now: u64) -> Nanos {
         let is_idle = now >= self.used_at + lease.idle_after().get();
         let is_log_quick = self.round_trip_nanos() < lease.renewal().get() / 4;

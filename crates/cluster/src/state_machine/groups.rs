@@ -5,9 +5,8 @@ use std::sync::Arc;
 use tollkeeper_engine::charge::{Amend, ChargeOn};
 use tollkeeper_engine::group::{ANY_POLICY, AppliedGroup, Command, Group, Outcomes, Undecided};
 
-use crate::formats::entry::{ProposalId, ProposedGroup, TOO_NEW, decode_group};
+use crate::formats::entry::{ProposalId, ProposedGroup, TOO_NEW, decode_group, refusal_at};
 use crate::host::Host;
-use crate::proposals::refusal_at;
 use crate::types::LogId;
 
 use super::StateMachine;
@@ -30,7 +29,7 @@ impl StateMachine {
         for proposed in groups {
             unanswered_bytes += proposed.bytes();
             let is_current = proposed.policy == version || proposed.policy == ANY_POLICY;
-            if unanswered_bytes > ANSWER_AFTER_BYTES || self.is_turn_over() || !is_current {
+            if unanswered_bytes > ANSWER_AFTER_BYTES || self.is_slice_over() || !is_current {
                 self.answer_all(&mut answers);
                 unanswered_bytes = 0;
             }

@@ -130,8 +130,8 @@ pub fn replay(input: ReplayInput) -> io::Result<ReplayReport> {
         replayed.note(&entry)?;
         let applied = machine.apply_entry(from_disk(entry)?).now_or_never();
         applied.ok_or_else(|| io::Error::other("the replay of an entry has stalled"))??;
-        if let Some(checksum) = vitals.report.checksum().filter(|(at, _)| *at == index) {
-            push_bounded(&mut replayed.hashes, checksum);
+        if let Some(checksum) = vitals.report.checksum().filter(|latest| latest.index == index) {
+            push_bounded(&mut replayed.hashes, (index, checksum.hash));
         }
         Ok::<_, io::Error>(())
     })?;

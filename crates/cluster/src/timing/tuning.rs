@@ -23,7 +23,7 @@ pub struct Tuning {
     pub gathered_min: usize,
     /// After it has applied this many bytes, the state machine lets heartbeats have the thread,
     /// also between the groups of an entry.
-    pub turn_bytes_max: usize,
+    pub slice_bytes_max: usize,
     /// The most entries that the log keeps although a snapshot covers them. A node that was away
     /// for a moment can then catch up without a snapshot.
     pub log_entries_kept: u64,
@@ -44,7 +44,7 @@ impl Tuning {
         callers_min: 20,
         gathered_min: 8,
         // Applying this many bytes takes about a millisecond.
-        turn_bytes_max: 64 << 10,
+        slice_bytes_max: 64 << 10,
         log_entries_kept: 20_000,
         lease: Duration::from_secs(1),
         losses_count_for: Nanos::from_secs(60),

@@ -59,12 +59,29 @@ impl Durations {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).saturating_record(nanos);
     }
 
-    /// The durations at some quantiles, and how many durations there are.
-    pub fn at(&self, quantiles: &[f64]) -> (Vec<u64>, u64) {
+    /// The quantiles of all durations so far.
+    pub fn summary(&self) -> DurationSummary {
         let histogram = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let values = quantiles.iter().map(|quantile| histogram.value_at_quantile(*quantile));
-        (values.collect(), histogram.len())
+        DurationSummary {
+            p50_nanos: histogram.value_at_quantile(0.5),
+            p99_nanos: histogram.value_at_quantile(0.99),
+            p999_nanos: histogram.value_at_quantile(0.999),
+            count: histogram.len(),
+        }
     }
+}
+
+/// What operators see of some [`Durations`].
+#[derive(Clone, Copy, Debug)]
+pub struct DurationSummary {
+    /// The median.
+    pub p50_nanos: u64,
+    /// The 99th percentile.
+    pub p99_nanos: u64,
+    /// The 99.9th percentile.
+    pub p999_nanos: u64,
+    /// How many durations there are.
+    pub count: u64,
 }
 
 impl NodeCounts {
@@ -77,9 +94,9 @@ impl NodeCounts {
         }
     }
 
-    /// The time from proposing to applying, at some quantiles, and the number of entries.
-    pub fn commits_at(&self, quantiles: &[f64]) -> (Vec<u64>, u64) {
-        self.commits.at(quantiles)
+    /// The times from proposing an entry to applying it.
+    pub fn commit_times(&self) -> DurationSummary {
+        self.commits.summary()
     }
 
     pub(crate) fn applied_commands(&self, commands: u64) {

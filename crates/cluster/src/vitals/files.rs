@@ -73,8 +73,16 @@ pub struct OwnSnapshot {
 pub(crate) struct DamageReporter {
     vitals: Arc<Vitals>,
     clocks: Arc<dyn Clocks>,
-    /// The index from which reads fail, and the raw time of the first failure.
-    failing: Option<(u64, u64)>,
+    failing: Option<FailingRead>,
+}
+
+/// A read of the log that has failed at each attempt.
+#[derive(Clone, Copy)]
+struct FailingRead {
+    /// The index of the first entry to be read.
+    index: u64,
+    /// The [raw time](Clocks::raw) of the first failure.
+    since: u64,
 }
 
 impl DamageReporter {
@@ -87,8 +95,8 @@ impl DamageReporter {
     pub(crate) fn report(&mut self, index: u64, what: String) -> bool {
         let found_at = self.clocks.raw();
         self.vitals.files.damage.send_replace(Some(DamagedFile { snapshot: None, what, found_at }));
-        self.failing.take_if(|(failing, _)| *failing != index);
-        let (_, since) = *self.failing.get_or_insert((index, found_at));
+        self.failing.take_if(|failing| failing.index != index);
+        let since = self.failing.get_or_insert(FailingRead { index, since: found_at }).since;
         found_at.saturating_sub(since) < DAMAGE_NANOS_MAX
     }
 }

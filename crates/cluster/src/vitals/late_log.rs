@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::types::NodeId;
-use crate::vitals::slow_commits::SlowCommits;
+use crate::vitals::slow_commits::{SlowCommits, Verdict};
 
 /// The alarm has the medians of this many late seconds.
 const SAMPLES_MAX: usize = 5;
@@ -90,7 +90,8 @@ impl fmt::Display for Lateness {
         }
 
         // The log may take twice as long once all checks go to it, and gets three quarters of a
-        // timeout. A client gives each node a third of its own.
+        // timeout. A client gives each node a third of its own. For example, if the log takes 40
+        // ms, the advice is 150 ms for a gateway and 450 ms for a client.
         let timeout = (3 * log_takes).next_multiple_of(50);
         write!(
             out,
@@ -135,8 +136,8 @@ impl LateLog {
         if !second.round_trip.is_zero() {
             self.note_round_trip(second.round_trip);
         }
-        let is_late = self.judge(second);
-        self.seconds.note_verdict(is_late);
+        let verdict = self.judge(second);
+        self.seconds.note_verdict(verdict);
     }
 
     /// Ends the alarm, because the node says that it has no leader instead.
@@ -161,24 +162,24 @@ impl LateLog {
         ROUND_TRIPS_MAX * self.distance()
     }
 
-    /// Whether a second is late. `None`: it proves nothing.
-    fn judge(&mut self, second: LogSecond) -> Option<bool> {
+    /// Whether a second is late.
+    fn judge(&mut self, second: LogSecond) -> Verdict {
         let earlier_wait = self.unmatched_wait.take();
         let callers_wait = second.callers_wait.or(earlier_wait);
         let Some(log_takes) = second.log_takes else {
             self.unmatched_wait = second.callers_wait;
             // A log that applies nothing has stalled, and the node says that instead.
-            return earlier_wait.map(|_| false);
+            return if earlier_wait.is_some() { Verdict::Fine } else { Verdict::Unknown };
         };
 
         let Some(callers_wait) = callers_wait else {
             self.seconds_without_miss = self.seconds_without_miss.saturating_add(1);
             let is_quick = self.samples.back().is_none_or(|last| log_takes <= last.callers_wait);
             let are_callers_patient = self.seconds_without_miss > SECONDS_WITHOUT_MISS_MAX;
-            return (is_quick || are_callers_patient).then_some(false);
+            return if is_quick || are_callers_patient { Verdict::Fine } else { Verdict::Unknown };
         };
         if log_takes <= callers_wait {
-            return Some(false);
+            return Verdict::Fine;
         }
 
         self.seconds_without_miss = 0;
@@ -187,7 +188,7 @@ impl LateLog {
         }
         let round_trip = self.distance();
         self.samples.push_back(Lateness { log_takes, callers_wait, round_trip });
-        Some(true)
+        Verdict::Slow
     }
 
     /// `None`: no alarm is due.

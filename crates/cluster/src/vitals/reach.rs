@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::timing::Timing;
-use crate::vitals::slow_commits::SlowCommits;
+use crate::vitals::slow_commits::{SlowCommits, Verdict};
 
 /// An election timeout should be this many round trips. With fewer than two, the alarm is raised.
 const ROUND_TRIPS_ADVISED: u32 = 3;
@@ -21,7 +21,7 @@ impl Reach {
     /// Notes the round trip to a majority. It is zero if no majority was reached.
     pub(crate) fn note_second(&mut self, round_trip: Duration, timing: Timing) {
         let is_too_long = round_trip >= timing.election / 2;
-        self.seconds.note_verdict(Some(is_too_long));
+        self.seconds.note_verdict(if is_too_long { Verdict::Slow } else { Verdict::Fine });
         if is_too_long {
             self.round_trip = round_trip;
         }

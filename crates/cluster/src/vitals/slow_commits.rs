@@ -26,6 +26,17 @@ pub(crate) fn slow_wait(timing: Timing, by_distance: Duration) -> Duration {
     SLOW_MIN.max(timing.election / 3).max(by_distance)
 }
 
+/// What one second has shown about the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// It counts towards the alarm.
+    Slow,
+    /// It counts against the alarm.
+    Fine,
+    /// It proves nothing, for example because there was no proposal.
+    Unknown,
+}
+
 /// The state of the alarm `slow_commits`.
 #[derive(Debug, Default)]
 pub(crate) struct SlowCommits {
@@ -38,13 +49,17 @@ pub(crate) struct SlowCommits {
 impl SlowCommits {
     /// Notes the longest wait of a second. `None`: there was no proposal.
     pub(crate) fn note_second(&mut self, longest: Option<Duration>, slow_wait: Duration) {
-        self.note_verdict(longest.map(|wait| wait >= slow_wait));
+        self.note_verdict(match longest {
+            Some(wait) if wait >= slow_wait => Verdict::Slow,
+            Some(_) => Verdict::Fine,
+            None => Verdict::Unknown,
+        });
     }
 
-    /// Notes whether a second was slow. `None`: it proves nothing.
-    pub(crate) fn note_verdict(&mut self, verdict: Option<bool>) {
-        let is_slow = verdict == Some(true);
-        if verdict.is_some() {
+    /// Notes whether a second was slow.
+    pub(crate) fn note_verdict(&mut self, verdict: Verdict) {
+        let is_slow = verdict == Verdict::Slow;
+        if verdict != Verdict::Unknown {
             self.seconds = self.seconds << 1 | u8::from(is_slow);
         }
 

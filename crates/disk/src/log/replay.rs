@@ -11,10 +11,12 @@
 //! For example, record 8 is unreadable. If record 9 says that records up to 7 were synced, both are
 //! cut off. If it says 8, the log is refused.
 //!
-//! See also the [mark].
+//! The [mark] has such a number too, and names a segment that must exist. The [chain] of checksums
+//! shows whether a record follows the one before it.
 //!
 //! [Records]: crate::log::record::Record
 //! [mark]: crate::log::layout::Mark
+//! [chain]: crate::log::layout
 
 use core::ops::Deref;
 use std::collections::VecDeque;
@@ -27,6 +29,13 @@ use super::layout::{
 };
 use super::record::Record;
 use super::state::LogState;
+
+/// The offset of a segment's number in its header.
+const SEGMENT_NUMBER_AT: u64 = 32;
+/// The offset at which that header has the number of the first record.
+const FIRST_RECORD_AT: u64 = 40;
+/// The offset of a record's number in the record's header.
+const RECORD_NUMBER_AT: usize = 8;
 
 /// What the segments contain, and where the log continues.
 #[derive(Clone, Debug)]
@@ -118,7 +127,7 @@ pub(super) fn replay<B: Deref<Target = [u8]>>(
     let Cursor { state, next, last_synced, unsynced, cut, .. } = cursor;
     check_start(path, &first, &state)?;
 
-    let unsynced_from = unsynced.front().map_or(next.offset, |(_, offset)| *offset);
+    let unsynced_from = unsynced.front().map_or(next.offset, |record| record.offset);
     let segments = replayed;
     Ok(Replayed { state, last_segment: last, next, last_synced, unsynced_from, cut, segments })
 }
@@ -130,9 +139,14 @@ struct Cursor<'a> {
     state: LogState,
     next: Location,
     last_synced: u64,
-    /// Number and offset of the records in the present segment that are not known to be synced.
-    unsynced: VecDeque<(u64, u64)>,
+    /// The records in the present segment that are not known to be synced.
+    unsynced: VecDeque<UnsyncedRecord>,
     cut: Option<UnfinishedEnd>,
+}
+
+struct UnsyncedRecord {
+    number: u64,
+    offset: u64,
 }
 
 impl Cursor<'_> {
@@ -141,7 +155,7 @@ impl Cursor<'_> {
         if self.next.record != header.first_record || self.next.chain != header.chain {
             let before = self.next.record.saturating_sub(1);
             let what = format!("the segment does not follow record {before}");
-            return Err(damaged(self.path, header.number, 40, what));
+            return Err(damaged(self.path, header.number, FIRST_RECORD_AT, what));
         }
 
         // A segment is created only after all records before it are synced.
@@ -210,8 +224,8 @@ impl Cursor<'_> {
     /// Moves past the record with this header, and learns from it which records were synced.
     fn advance(&mut self, header: &RecordHeader) {
         self.last_synced = self.last_synced.max(header.last_synced);
-        self.unsynced.push_back((header.number, self.next.offset));
-        while self.unsynced.front().is_some_and(|(number, _)| *number <= self.last_synced) {
+        self.unsynced.push_back(UnsyncedRecord { number: header.number, offset: self.next.offset });
+        while self.unsynced.front().is_some_and(|record| record.number <= self.last_synced) {
             self.unsynced.pop_front();
         }
 
@@ -269,7 +283,7 @@ fn read_headers<B: Deref<Target = [u8]>>(
         }
         if header.number != *number {
             let what = format!("header: the segment has number {}", header.number);
-            return Err(damaged(path, *number, 32, what));
+            return Err(damaged(path, *number, SEGMENT_NUMBER_AT, what));
         }
         headers.push((header, checksum));
     }
@@ -363,7 +377,7 @@ fn find_later_record(
     offsets
         .filter_map(|offset| {
             let bytes = &bytes[offset..];
-            let number = u64::from_le_bytes(*bytes[8..].first_chunk()?);
+            let number = u64::from_le_bytes(*bytes[RECORD_NUMBER_AT..].first_chunk()?);
             // This rules out most offsets without computing a checksum.
             if !numbers.contains(&number) {
                 return None;

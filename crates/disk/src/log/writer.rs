@@ -3,10 +3,12 @@
 //!
 //! To *flush* is to write the buffer to the file; only a *sync* makes it survive a power failure.
 //!
-//! See also [purges] and the [mark].
+//! The writer also removes segments after [purges], and replaces the [mark] when it begins a
+//! segment or closes the log. The [queue] says which batches are left to the caller.
 //!
 //! [purges]: crate::log::state
 //! [mark]: crate::log::layout::Mark
+//! [queue]: crate::log::shared
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -177,7 +179,7 @@ impl Writer {
             return take(Callbacks { items, outcome });
         }
 
-        // Nobody should wait for the removal.
+        // The callbacks run first, so that no caller waits while segments are removed.
         Callbacks { items, outcome }.run();
         if let Err(error) = self.remove_purged_segments() {
             self.fail(&error);

@@ -58,7 +58,7 @@ enum BadRecord {
     #[error("the owner of ids is malformed")]
     ForgottenIds,
     #[error("the link of effects is too high")]
-    RedisLink,
+    RedisSerial,
     #[error("the key is malformed")]
     RedisKeys,
 }
@@ -311,7 +311,7 @@ impl VerifiedSnapshot {
     }
 
     fn load_redis_keys(&self, store: &mut Store) -> Result<(), Damage> {
-        self.read_each(SectionKind::RedisLink, BadRecord::RedisLink, |reader| {
+        self.read_each(SectionKind::RedisSerial, BadRecord::RedisSerial, |reader| {
             let serial = reader.u64();
             if serial > SERIAL_MAX {
                 return None;

@@ -291,7 +291,7 @@ impl SectionWriter {
         let serial = store.serials().applied;
         if serial > 0 {
             format = format.max(Format::Four);
-            self.put_each(SectionKind::RedisLink, [serial], pace, |out, serial| {
+            self.put_each(SectionKind::RedisSerial, [serial], pace, |out, serial| {
                 put_u64s(out, &[serial])
             })?;
         }

@@ -1,5 +1,10 @@
 //! Connects the service to the cluster: decisions go through the log, and operators can command the
 //! cluster.
+//!
+//! [`Consensus`], [`Peers`] and [`ClusterControl`] explain the methods. A change must wait until
+//! all members know its [rules], and a node keeps its [seat](seat_of) when it gets a new number.
+//!
+//! [rules]: tollkeeper_cluster::versions
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

@@ -1,5 +1,5 @@
 //! With `--self-replace`, a node gives up its number and becomes empty again: when the leader says
-//! that it was removed, and when its files are damaged. So its seat can be used again.
+//! that it was removed, and when its files are damaged. So its [seat](seat_of) can be used again.
 //!
 //! The node renames its file `node`, which decides the matter, and starts its program again. That
 //! start clears the directory, and a crash at any step only makes the next start go on. It touches
@@ -88,8 +88,8 @@ impl Retirement {
             }
         };
 
-        // A leader has taken the node in since the last damage, so the cluster has all that was set
-        // aside.
+        // Files that were set aside after earlier damage can go. A leader has taken the node in
+        // since then, so the cluster has all that was in them.
         delete_set_aside(data)?;
         fs::rename(data.join(NODE), data.join(marker))?;
         sync(data)

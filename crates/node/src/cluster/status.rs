@@ -1,4 +1,15 @@
 //! Describes the cluster as this node sees it, for metrics and for `cluster status`.
+//!
+//! This file only copies numbers. [`NodeCounts`] explains those of the log, and [`NodeStatus`] what
+//! each member says of itself. The others are about [shareholders and write-offs][memory],
+//! [recalls], [early replies], the [lateness] of the log, and the [lead] of the cluster's clock.
+//!
+//! [`NodeCounts`]: tollkeeper_cluster::NodeCounts
+//! [memory]: tollkeeper_engine::memory
+//! [recalls]: tollkeeper_engine::memory::Recall
+//! [early replies]: tollkeeper_cluster::EarlyReplies
+//! [lateness]: tollkeeper_cluster::Lateness
+//! [lead]: tollkeeper_engine::time::Lead
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,8 +20,7 @@ use tollkeeper_platform::metrics::cluster::{
 use tollkeeper_policy::{format_time, version_text};
 use tollkeeper_service::{ClusterCounts, ClusterStatus, MemberStatus, Service};
 
-/// The quantiles at which the time of a commit is reported.
-const COMMIT_QUANTILES: [f64; 3] = [0.5, 0.99, 0.999];
+const NANOS_PER_MICRO: u64 = 1000;
 
 /// The numbers for the metrics.
 pub(super) fn stats(
@@ -18,11 +28,11 @@ pub(super) fn stats(
     service: &Service,
     is_in_contact: impl FnOnce() -> bool,
 ) -> ClusterStats {
-    let view = node.raft_status();
+    let raft = node.raft_status();
     let counts = &node.vitals.counts;
     let own = node.status();
 
-    let (commits, committed) = counts.commits_at(&COMMIT_QUANTILES);
+    let commits = counts.commit_times();
     let (shareholders, write_offs) = service.monitor().shareholders_and_write_offs();
     let peer = |(node, status): (NodeId, NodeStatus)| PeerStats {
         node,
@@ -34,8 +44,8 @@ pub(super) fn stats(
 
     ClusterStats {
         raft: RaftStats {
-            leads: view.leader == Some(view.node),
-            term: view.term,
+            leads: raft.leader == Some(raft.node),
+            term: raft.term,
             applied: own.applied,
             in_contact: is_in_contact(),
             diverged: counts.diverged.load(Ordering::Relaxed),
@@ -47,12 +57,12 @@ pub(super) fn stats(
             commands: load(&counts.commands),
             resubmitted: load(&counts.resubmitted),
             commit_seconds: Quantiles {
-                p50: seconds(commits[0]),
-                p99: seconds(commits[1]),
-                p999: seconds(commits[2]),
+                p50: seconds(commits.p50_nanos),
+                p99: seconds(commits.p99_nanos),
+                p999: seconds(commits.p999_nanos),
             },
-            commits: committed,
-            snapshot_index: view.snapshot.unwrap_or_default(),
+            commits: commits.count,
+            snapshot_index: raft.snapshot.unwrap_or_default(),
             bytes: node.disk_use().log,
         },
         requests: ClusterRequestStats {
@@ -77,7 +87,8 @@ pub(super) fn stats(
     }
 }
 
-/// The name of each alarm, and its text if it is raised.
+/// The name of each alarm, and its text if it is raised. The cluster raises all but the one for
+/// [emergencies](Service::emergencies).
 pub(super) fn alarms(
     node: &ClusterNode,
     service: &Service,
@@ -85,7 +96,7 @@ pub(super) fn alarms(
     node.alarms().into_iter().chain([("emergency", service.emergencies().describe())])
 }
 
-/// The status of the cluster, as this node sees it.
+/// The status of the cluster, as this node sees it. `problem` says why the node is not ready.
 pub(super) fn status(
     node: &ClusterNode,
     service: &Service,
@@ -93,44 +104,44 @@ pub(super) fn status(
 ) -> ClusterStatus {
     let own = node.status();
     let others = node.peer_statuses();
-    let view = node.raft_status();
+    let raft = node.raft_status();
     let (shareholders, write_offs) = service.monitor().shareholders_and_write_offs();
 
     let mut nodes = Vec::new();
-    for ListedMember { node: id, peer, is_voter } in &view.members {
-        let known = if *id == view.node { Some(own) } else { others.get(id).copied() };
-        let hashed = known.filter(|known| known.hashed_at > 0);
+    for ListedMember { node: id, peer, is_voter } in &raft.members {
+        let status = if *id == raft.node { Some(own) } else { others.get(id).copied() };
+        let hashed = status.filter(|status| status.hashed_at > 0);
         nodes.push(MemberStatus {
             node: *id,
             peer: peer.clone(),
             role: if *is_voter { "voter" } else { "learner" }.to_owned(),
-            reachable: known.is_some(),
-            applied: known.map(|known| known.applied),
-            lag: known.map(|known| own.applied.saturating_sub(known.applied)),
-            state_hash: hashed.map(|known| format!("{:016x}", known.hash)),
-            state_hash_at: hashed.map(|known| known.hashed_at),
-            clock_offset_ms: known.map(|known| known.seconds_ahead_of(&own) * 1e3),
-            keys: known.map(|known| known.keys),
+            reachable: status.is_some(),
+            applied: status.map(|status| status.applied),
+            lag: status.map(|status| own.applied.saturating_sub(status.applied)),
+            state_hash: hashed.map(|status| format!("{:016x}", status.hash)),
+            state_hash_at: hashed.map(|status| status.hashed_at),
+            clock_offset_ms: status.map(|status| status.seconds_ahead_of(&own) * 1e3),
+            keys: status.map(|status| status.keys),
             holds_shares: shareholders.contains(id),
-            replies_early: known.map(|known| known.replies_early),
+            replies_early: status.map(|status| status.replies_early),
         });
     }
 
     let counts = &node.vitals.counts;
-    let (commits, committed) = counts.commits_at(&COMMIT_QUANTILES);
+    let commits = counts.commit_times();
 
     let now = service.now();
     let disk = node.disk_use();
 
     ClusterStatus {
-        node: view.node,
-        state: view.state.to_owned(),
-        leader: view.leader,
+        node: raft.node,
+        state: raft.state.to_owned(),
+        leader: raft.leader,
         problem,
         alarms: alarms(node, service)
             .filter_map(|(name, text)| Some((name.into(), text?)))
             .collect(),
-        term: view.term,
+        term: raft.term,
         applied: own.applied,
         cluster_time_ns: now.time.as_nanos(),
         wall_time: format_time(now.utc),
@@ -140,10 +151,11 @@ pub(super) fn status(
         log_bytes_max: disk.log_max,
         disk_free_bytes: disk.free,
         policy: version_text(service.loaded().policy.version()),
-        snapshot_index: view.snapshot,
-        purged_index: view.purged,
+        snapshot_index: raft.snapshot,
+        purged_index: raft.purged,
         diverged: counts.diverged.load(Ordering::Relaxed),
         nodes,
+        // The released JSON calls shareholders holders.
         holders: shareholders,
         write_offs,
         counts: ClusterCounts {
@@ -154,10 +166,10 @@ pub(super) fn status(
             forwarded: load(&counts.forwarded),
             resubmitted: load(&counts.resubmitted),
             shortcut_denials: load(&counts.shortcut_denials),
-            commits: committed,
-            commit_p50_us: commits[0] / 1000,
-            commit_p99_us: commits[1] / 1000,
-            commit_p999_us: commits[2] / 1000,
+            commits: commits.count,
+            commit_p50_us: commits.p50_nanos / NANOS_PER_MICRO,
+            commit_p99_us: commits.p99_nanos / NANOS_PER_MICRO,
+            commit_p999_us: commits.p999_nanos / NANOS_PER_MICRO,
             waiting: node.proposals.waiting(),
         },
     }

@@ -1,4 +1,4 @@
-//! The denial spans of one node, in SQLite.
+//! The [denial spans](DenialSpan) of one node, in SQLite.
 //!
 //! | table | a row for each |
 //! | --- | --- |
@@ -6,9 +6,10 @@
 //! | `hours` | hour and cause, with the number of all denials and of those that were dropped |
 //! | `shares` | hour and API, with the bytes of its denial spans. The name is from a release |
 //!
-//! A flood must not push other denials out. So one API may fill only a fraction of the store in one
-//! hour, and frequent subjects as much again. When the store is full, it drops the rare subjects of
-//! the fullest hour first, and the oldest hour only once no rare ones are left.
+//! A subject is *frequent* if it is denied often, and otherwise *rare*. A flood of denials must not
+//! push others out. So one API may fill only a fraction of the store in one hour, and frequent
+//! subjects as much again. When the store is full, it drops the rare subjects of the fullest hour
+//! first, and the oldest hour only once no rare ones are left.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -227,8 +228,10 @@ impl Store {
         } = pending;
         let used = if *is_frequent { &mut used.frequent } else { &mut used.rare };
         let has_capacity = *used < self.bounds.bytes / HOURLY_DIVISOR;
-        // In a flood, even looking for each one would take too long.
-        if !has_capacity && !is_frequent {
+        // Without room, a span could still extend a stored one. But in a flood, it would take too
+        // long to look that up for each rare subject.
+        let is_worth_a_lookup = has_capacity || *is_frequent;
+        if !is_worth_a_lookup {
             return Ok(false);
         }
 
@@ -256,6 +259,7 @@ impl Store {
                  WHERE (api, hour, subject, denier, cause, policy) = (?1, ?2, ?3, ?4, ?5, ?6) AND first <= ?7
              ) AND last + ?11 >= ?7",
         )?;
+        // The update takes the same values, but the longest pause in place of the name.
         let continued: Vec<_> = values[..10].iter().copied().chain([&PAUSE_MAX as _]).collect();
         if extend.execute(&*continued)? > 0 {
             return Ok(true);
@@ -320,7 +324,7 @@ impl Store {
 
     /// A page of denial spans.
     pub(super) fn denial_spans(&self, selection: &Selection) -> Result<DenialSpanPage, StoreError> {
-        let Selection { api, whom, is_shadow, from, to, start, most } = selection;
+        let Selection { api, whom, is_shadow: only_shadow, from, to, start, most } = selection;
         // The last denial span of an hour can reach a few seconds into the next.
         let first_hour = from.saturating_sub(PAUSE_MAX) / HOUR;
         let last_hour = to.saturating_sub(1) / HOUR;
@@ -367,7 +371,7 @@ impl Store {
             let id = id_in(row)?;
             let last = row.get(6)?;
             let is_in_range = last >= *from && id.first < *to;
-            if is_in_range && (id.denier == Denier::Shadow || !is_shadow) {
+            if is_in_range && (id.denier == Denier::Shadow || !only_shadow) {
                 bytes += DENIAL_SPAN_BYTES + id.by.len() + name.len();
                 page.denial_spans.push(DenialSpan {
                     id,
@@ -382,7 +386,7 @@ impl Store {
                     WHERE hour BETWEEN ? AND ? AND api = ? AND (denier = 1 OR NOT ?)";
         (page.dropped, page.since) = self.database.query_row(
             sums,
-            params![from / HOUR, last_hour, api, is_shadow],
+            params![from / HOUR, last_hour, api, only_shadow],
             |row| Ok((count_in(row, 0)?, row.get(1)?)),
         )?;
         Ok(page)

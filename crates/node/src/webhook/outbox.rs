@@ -42,6 +42,12 @@ pub(super) struct Message {
     pub(super) text: Arc<str>,
 }
 
+/// A message that waits for its next attempt.
+struct Queued {
+    due_at: u64,
+    message: Message,
+}
+
 struct Attempt {
     number: u64,
     message: Message,
@@ -52,8 +58,9 @@ struct Attempt {
 
 #[derive(Default)]
 pub(super) struct Outbox {
-    /// By the number of their failures: messages, in the order of the times at which they are due.
-    waiting: [VecDeque<(u64, Message)>; PAUSES.len()],
+    /// A queue for each number of failures, so `waiting[0]` has the untried messages. In each
+    /// queue, the one that is due first comes first.
+    waiting: [VecDeque<Queued>; PAUSES.len()],
     attempts: Vec<Attempt>,
     /// The number of the last attempt.
     number: u64,
@@ -66,7 +73,8 @@ impl Outbox {
         self.attempts.len() + self.waiting.iter().map(VecDeque::len).sum::<usize>()
     }
 
-    /// How many messages may come from a list in which they can also wait.
+    /// How many messages may be added that could as well wait elsewhere, as low balances can in the
+    /// service. They displace no message, and fill at most half of the outbox with untried ones.
     pub(super) fn room_for_backlog(&self) -> usize {
         let untried = self.waiting[0].len();
         (NOTICES_MAX / 2).saturating_sub(untried).min(NOTICES_MAX.saturating_sub(self.len()))
@@ -74,7 +82,7 @@ impl Outbox {
 
     /// All messages, also those that are being sent.
     pub(super) fn messages(&self) -> impl Iterator<Item = &Message> {
-        let waiting = self.waiting.iter().rev().flatten().map(|(_, message)| message);
+        let waiting = self.waiting.iter().rev().flatten().map(|queued| &queued.message);
         self.attempts.iter().map(|attempt| &attempt.message).chain(waiting)
     }
 
@@ -93,11 +101,11 @@ impl Outbox {
 
     /// Adds a message. If the outbox is full, returns the one that it has displaced.
     pub(super) fn add(&mut self, message: Message, now: u64) -> Option<Message> {
-        self.waiting[0].push_back((now, message));
+        self.waiting[0].push_back(Queued { due_at: now, message });
         if self.len() <= NOTICES_MAX {
             return None;
         }
-        self.waiting.iter_mut().rev().find_map(VecDeque::pop_front).map(|(_, message)| message)
+        self.waiting.iter_mut().rev().find_map(VecDeque::pop_front).map(|queued| queued.message)
     }
 
     /// Begins the next attempt, if one is due. The caller must pass its number to [`Outbox::end`].
@@ -110,11 +118,12 @@ impl Outbox {
         let may_retry = now >= self.retry_at && self.retries() < RETRIES_MAX;
         let mut queues = self.waiting.iter_mut().enumerate();
         let (failures, queue) = queues.find(|(failures, queue)| {
-            (*failures == 0 || may_retry) && queue.front().is_some_and(|(due_at, _)| *due_at <= now)
+            (*failures == 0 || may_retry)
+                && queue.front().is_some_and(|queued| queued.due_at <= now)
         })?;
-        let is_backlog = queue.front().is_some_and(|(due_at, _)| due_at + BACKLOG_NANOS < now);
-        let newest = queue.partition_point(|(due_at, _)| *due_at <= now) - 1;
-        let (_, message) = queue.remove(if is_backlog { newest } else { 0 })?;
+        let is_backlog = queue.front().is_some_and(|queued| queued.due_at + BACKLOG_NANOS < now);
+        let newest = queue.partition_point(|queued| queued.due_at <= now) - 1;
+        let Queued { message, .. } = queue.remove(if is_backlog { newest } else { 0 })?;
 
         self.number += 1;
         let number = self.number;
@@ -139,7 +148,8 @@ impl Outbox {
             self.retry_at = now + SLOW_NANOS;
         }
         let failures = (failures + 1).min(PAUSES.len() - 1);
-        self.waiting[failures].push_back((now + PAUSES[failures] * SECOND, message));
+        self.waiting[failures]
+            .push_back(Queued { due_at: now + PAUSES[failures] * SECOND, message });
         None
     }
 }
