@@ -235,13 +235,13 @@ impl<'a> Reader<'a> {
     #[cold]
     #[inline(never)]
     pub fn unknown(self, field: &'static str, found: u64) -> DecodeError {
-        self.out_of_range(Code::BadFrame, field, found, 1, 0)
+        DecodeError::without_range(Code::BadFrame, field, self.offset(), found)
     }
 
     #[cold]
     #[inline(never)]
     fn not_text(self, field: &'static str, valid_up_to: usize) -> DecodeError {
-        self.out_of_range(Code::BadFrame, field, valid_up_to as u64, 1, 0)
+        DecodeError::without_range(Code::BadFrame, field, self.offset(), valid_up_to as u64)
     }
 }
 

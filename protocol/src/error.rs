@@ -3,6 +3,7 @@
 //! Each has the field, the number found and the numbers allowed. The text is made only when it is
 //! printed.
 
+use core::cmp::Ordering;
 use core::fmt;
 
 use crate::status::Code;
@@ -20,23 +21,70 @@ pub struct DecodeError {
     pub found: u64,
     /// Lowest number allowed.
     pub min: u64,
-    /// Highest number allowed; below `min` if no number is allowed.
+    /// Highest number allowed. There are two exceptions.
+    ///
+    /// With [`Code::UnsupportedFlag`], this is a mask: it has the bits of the [must-understand
+    /// flags](crate::Flags::MUST_UNDERSTAND) that the op allows.
+    ///
+    /// If the allowed numbers are not a range, as for an unknown op, this is below `min`.
     pub max: u64,
+}
+
+/// What the `min` and `max` of a [`DecodeError`] say.
+enum Allowed {
+    Flags {
+        mask: u64,
+    },
+    Exactly(u64),
+    Range {
+        min: u64,
+        max: u64,
+    },
+    /// The error does not say which numbers are allowed.
+    Unstated,
+}
+
+impl DecodeError {
+    /// The error for a field whose allowed numbers are not a range.
+    #[cold]
+    pub(crate) fn without_range(code: Code, field: &'static str, offset: u32, found: u64) -> Self {
+        Self { code, field, offset, found, min: 1, max: 0 }
+    }
+
+    fn allowed(&self) -> Allowed {
+        let Self { code, min, max, .. } = *self;
+        if code == Code::UnsupportedFlag {
+            return Allowed::Flags { mask: max };
+        }
+
+        match min.cmp(&max) {
+            Ordering::Less => Allowed::Range { min, max },
+            Ordering::Equal => Allowed::Exactly(min),
+            Ordering::Greater => Allowed::Unstated,
+        }
+    }
 }
 
 impl fmt::Display for DecodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { field, offset, found, min, max, .. } = self;
+        let Self { field, offset, found, .. } = self;
         if self.code == Code::UnsupportedOp {
-            write!(f, "op {found:#06x} is not supported")
-        } else if self.code == Code::UnsupportedFlag {
-            write!(f, "flags {found:#06x}: must-understand bits allowed here are {max:#06x}")
-        } else if min == max {
-            write!(f, "{field} at byte {offset}: found {found}, allowed {min}")
-        } else if min > max {
-            write!(f, "{field} at byte {offset}: found {found}, which is not allowed")
-        } else {
-            write!(f, "{field} at byte {offset}: found {found}, allowed {min} to {max}")
+            return write!(f, "op {found:#06x} is not supported");
+        }
+
+        match self.allowed() {
+            Allowed::Flags { mask } => {
+                write!(f, "flags {found:#06x}: must-understand bits allowed here are {mask:#06x}")
+            }
+            Allowed::Exactly(only) => {
+                write!(f, "{field} at byte {offset}: found {found}, allowed {only}")
+            }
+            Allowed::Range { min, max } => {
+                write!(f, "{field} at byte {offset}: found {found}, allowed {min} to {max}")
+            }
+            Allowed::Unstated => {
+                write!(f, "{field} at byte {offset}: found {found}, which is not allowed")
+            }
         }
     }
 }

@@ -92,8 +92,7 @@ impl<'a> Message<'a> {
     pub fn unsupported_op(&self) -> DecodeError {
         let offset = self.offset_in_frame(OP_FIELD.start);
         let found = u64::from(self.op.0);
-        let code = Code::UnsupportedOp;
-        DecodeError { code, field: "op", offset, found, min: 1, max: 0 }
+        DecodeError::without_range(Code::UnsupportedOp, "op", offset, found)
     }
 
     /// Where a byte of this message's header is, counted from the start of the frame.

@@ -19,7 +19,7 @@ use crate::framing::Message;
 use crate::header::{Envelope, Flags, Op};
 use crate::limits::FRAME_BYTES_MAX;
 
-use fields::open;
+use fields::body_reader;
 use reservation::{FollowUp, Reserve};
 
 pub use batch::{Batch, BatchRequest, decode_item};
@@ -94,7 +94,7 @@ impl<'a> Request<'a> {
             Op::RESERVE => Self::Reserve(Reserve::decode(message)?),
             Op::PROLONG | Op::SETTLE | Op::CANCEL => Self::FollowUp(FollowUp::decode(message)?),
             Op::SESSION => {
-                open(message)?.finish()?;
+                body_reader(message)?.finish()?;
                 Self::Session
             }
             _ => return Err(message.unsupported_op()),

@@ -11,6 +11,9 @@ use crate::limits::ANSWER_BYTES_MAX;
 use crate::request::{Check, Form, Intent};
 
 /// Asks for the limits of the caller with these values, on all routes. It charges nothing.
+///
+/// This is the request USAGE. It is unrelated to [`reservation::Usage`](crate::reservation::Usage),
+/// the amount with which a reservation is settled. Both names are released, so they stay.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Usage<'a> {
     /// The handle's number.

@@ -4,7 +4,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use super::{
-    Answer, CheckArgs, Client, ClientError, DecisionRequest, Description, Handle, response,
+    Answer, CheckArgs, Client, ClientError, DecisionRequest, Description, Handle, decode_response,
 };
 use crate::codec::List;
 use crate::framing::Message;
@@ -141,7 +141,9 @@ fn batch_answers(
     frame: &[u8],
     known: &[Option<Arc<Description>>],
 ) -> Result<Vec<Result<Answer, ClientError>>, ClientError> {
-    let Response::Batch(batch) = response(frame)? else { return Err(ClientError::WrongAnswer) };
+    let Response::Batch(batch) = decode_response(frame)? else {
+        return Err(ClientError::WrongAnswer);
+    };
     if batch.items.len() != known.len() {
         return Err(ClientError::WrongAnswer);
     }

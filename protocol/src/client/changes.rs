@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 
 use super::trailers::with_trailers;
-use super::{CheckArgs, Client, ClientError, Description, Handle, response};
+use super::{CheckArgs, Client, ClientError, Description, Handle, decode_response};
 use crate::header::{Envelope, Flags};
 use crate::request::{
     Adjust, AdjustInline, InlineLimit, Reply, Report, Request, RequestId, Set, SetInline,
@@ -166,7 +166,7 @@ impl Client {
         args: &CheckArgs,
     ) -> Result<SetAnswer, ClientError> {
         let mut frame = Vec::new();
-        request.encode(Envelope::Call(0), &mut frame)?;
+        request.encode(Envelope::UNNUMBERED, &mut frame)?;
         args.hints.set_in(&mut frame);
         if args.only && matches!(request, Request::Adjust(_)) {
             Flags::ONLY.set_in(&mut frame);
@@ -176,7 +176,7 @@ impl Client {
             self.exchange(frame, None, None)
         })
         .await?;
-        match response(&frame)? {
+        match decode_response(&frame)? {
             Response::Set(answer) => Ok(answer),
             _ => Err(ClientError::WrongAnswer),
         }

@@ -267,7 +267,7 @@ impl Cluster {
         }
 
         let mut outcome = None;
-        if !is_last && !is_peek && self.0.preference.take_turn(node) {
+        if !is_last && !is_peek && self.0.preference.claim_leader_probe(node) {
             let args = args.clone().no_forward();
             let asked = node.decide_or_fail(handle, &args, decision_request).await;
             outcome = self.answer_or_follow(asked);
@@ -333,7 +333,7 @@ impl Cluster {
     ) -> Result<Answer, ClientError> {
         self.0.drain.wait().await;
         let send = |flags| node.decide_inline(limits, form, Intent::Charge, Some(id), flags);
-        if self.0.preference.take_turn(node)
+        if self.0.preference.claim_leader_probe(node)
             && let Some(outcome) = self.answer_or_follow(send(Flags::NO_FORWARD).await)
         {
             return outcome;

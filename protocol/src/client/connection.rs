@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::error::{ClientError, ServerError};
-use super::handshake::{Connection, READ_BYTES, Reader, Writer, open};
+use super::handshake::{Connection, READ_BYTES, ReadHalf, WriteHalf, open};
 use super::node_state::NodeState;
 use super::options::Event;
 use crate::framing::next_frame;
@@ -40,6 +40,11 @@ const KEEP_ALIVE_CALL: u64 = u64::MAX;
 /// alike.
 const UNANSWERED_CALL: u64 = 0;
 
+impl Envelope {
+    /// The envelope of a frame in a [`Command`]. The driver sets the call id when it sends it.
+    pub(super) const UNNUMBERED: Self = Self::Call(0);
+}
+
 /// A request for the driver: a frame whose call id is not set yet, and where to send the answer.
 /// `reply` is `None` if the request wants no answer.
 #[derive(Debug)]
@@ -49,8 +54,15 @@ pub(super) struct Command {
     pub(super) copies: Option<AnswerCopies>,
 }
 
-/// Gets a copy of each answer to a request that has a permit or a reservation, even if the try was
-/// given up. Only who sends all tries of a request knows whether to give that back.
+impl Command {
+    /// The command for a request that the server does not answer.
+    pub(super) fn without_reply(frame: impl Into<Bytes>) -> Self {
+        Self { frame: frame.into(), reply: None, copies: None }
+    }
+}
+
+/// Gets a copy of each answer that has a permit or a reservation, even if its try was given up.
+/// Only the caller that sends all tries of a request knows whether to give those back.
 pub(super) type AnswerCopies = mpsc::Sender<Bytes>;
 
 /// Why a connection ended.
@@ -147,7 +159,7 @@ struct Waiting {
 
 /// Writes some of the output and flushes it. A later call continues if this one is dropped.
 async fn write(
-    writer: &mut Writer,
+    writer: &mut WriteHalf,
     output: &mut BytesMut,
     is_unflushed: &mut bool,
 ) -> Result<(), Error> {
@@ -168,8 +180,8 @@ fn has_request_id(frame: &[u8]) -> bool {
 
 struct Driver<'s> {
     state: &'s NodeState,
-    reader: Reader,
-    writer: Writer,
+    reader: ReadHalf,
+    writer: WriteHalf,
     /// Whether the writer may buffer bytes until it is flushed, as TLS does.
     is_unflushed: bool,
     input: BytesMut,
@@ -342,7 +354,7 @@ impl<'s> Driver<'s> {
 
     /// Ends the permits and the reservation in an answer whose caller has given up.
     fn give_back(&mut self, frame: &[u8]) {
-        match super::response(frame) {
+        match super::decode_response(frame) {
             Ok(Response::Check(answer)) => self.release(&answer),
             Ok(Response::Batch(batch)) => {
                 for item in batch.items {
@@ -373,7 +385,7 @@ impl<'s> Driver<'s> {
 
     /// Takes a frame that answers no call.
     fn handle_unsolicited(&mut self, op: Op, frame: &[u8]) -> Option<End> {
-        match super::response(frame) {
+        match super::decode_response(frame) {
             Ok(Response::GoAway(goaway)) => {
                 self.going_away = true;
                 self.state.emit(&Event::GoAway { message: goaway.message.to_string() });

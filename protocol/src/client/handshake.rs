@@ -25,13 +25,13 @@ use crate::response::Response;
 pub(super) const READ_BYTES: usize = 16 * 1024;
 
 /// The two directions of a connection, with or without TLS.
-pub(super) type Reader = Box<dyn AsyncRead + Send + Unpin>;
-pub(super) type Writer = Box<dyn AsyncWrite + Send + Unpin>;
+pub(super) type ReadHalf = Box<dyn AsyncRead + Send + Unpin>;
+pub(super) type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// A connection after its handshake, and the bytes that arrived after the answer to HELLO.
 pub(super) struct Connection {
-    pub(super) reader: Reader,
-    pub(super) writer: Writer,
+    pub(super) reader: ReadHalf,
+    pub(super) writer: WriteHalf,
     pub(super) input: BytesMut,
     pub(super) in_flight_max: usize,
 }
@@ -48,14 +48,14 @@ async fn shake_hands(state: &NodeState) -> Result<Connection, ClientError> {
     let options = state.secrets.renewed().map_err(|why| state.unreachable(&why))?;
     let output = hello_frame(state, options.token.as_deref())?;
 
-    let io = |error: Error| state.unreachable(&error);
-    let (mut reader, mut writer) = connect(&state.addr, &options).await.map_err(io)?;
-    writer.write_all(&output).await.map_err(io)?;
-    writer.flush().await.map_err(io)?;
+    let unreachable = |error: Error| state.unreachable(&error);
+    let (mut reader, mut writer) = connect(&state.addr, &options).await.map_err(unreachable)?;
+    writer.write_all(&output).await.map_err(unreachable)?;
+    writer.flush().await.map_err(unreachable)?;
 
     let mut input = BytesMut::with_capacity(READ_BYTES);
     let frame = read_frame(state, &mut reader, &mut input).await?;
-    let hello = match super::response(&frame)? {
+    let hello = match super::decode_response(&frame)? {
         Response::Hello(hello) => hello,
         Response::Error(error) => {
             return Err(ClientError::refused(&error));
@@ -96,7 +96,7 @@ fn hello_frame(state: &NodeState, token: Option<&str>) -> Result<Vec<u8>, Client
 /// Reads until `input` has a whole frame, and takes that out.
 async fn read_frame(
     state: &NodeState,
-    reader: &mut Reader,
+    reader: &mut ReadHalf,
     input: &mut BytesMut,
 ) -> Result<Bytes, ClientError> {
     loop {
@@ -119,7 +119,7 @@ async fn read_frame(
 /// Opens the socket, and does the handshake of TLS if the options ask for it and the socket is one
 /// of TCP.
 #[cfg_attr(not(feature = "tls"), expect(unused_variables))]
-async fn connect(addr: &str, options: &Options) -> Result<(Reader, Writer), Error> {
+async fn connect(addr: &str, options: &Options) -> Result<(ReadHalf, WriteHalf), Error> {
     if let Some(path) = socket_path(addr)? {
         return connect_unix(path).await;
     }
@@ -139,12 +139,12 @@ async fn connect(addr: &str, options: &Options) -> Result<(Reader, Writer), Erro
 }
 
 #[cfg(unix)]
-async fn connect_unix(path: &Path) -> Result<(Reader, Writer), Error> {
+async fn connect_unix(path: &Path) -> Result<(ReadHalf, WriteHalf), Error> {
     let (reader, writer) = tokio::net::UnixStream::connect(path).await?.into_split();
     Ok((Box::new(reader), Box::new(writer)))
 }
 
 #[cfg(not(unix))]
-async fn connect_unix(_: &Path) -> Result<(Reader, Writer), Error> {
+async fn connect_unix(_: &Path) -> Result<(ReadHalf, WriteHalf), Error> {
     Err(Error::new(ErrorKind::Unsupported, "this system has no Unix sockets"))
 }

@@ -155,7 +155,7 @@ impl Client {
     async fn describe(&self, api: &str, class: Option<&str>) -> Result<Description, ClientError> {
         let request = Request::Prepare(Prepare { api, class });
         let frame = self.call(&request, None).await?;
-        match response(&frame)? {
+        match decode_response(&frame)? {
             Response::Prepare(prepared) => Ok(Description::from_wire(&prepared)),
             _ => Err(ClientError::WrongAnswer),
         }
@@ -195,7 +195,7 @@ impl Client {
     ) -> Result<Receipt, ClientError> {
         let request = Request::FollowUp(FollowUp { reservation: id, step, reply: Reply::Wanted });
         let frame = self.call(&request, None).await?;
-        let Response::FollowUp(answer) = response(&frame)? else {
+        let Response::FollowUp(answer) = decode_response(&frame)? else {
             return Err(ClientError::WrongAnswer);
         };
         let totals = if let Step::Prolong { totals, .. } = step { totals } else { List::EMPTY };
@@ -288,7 +288,7 @@ impl Client {
         let minimums = args.minimums_for(description);
         let check = |intent| args.request(description, intent, &costs, &values);
 
-        let envelope = Envelope::Call(0);
+        let envelope = Envelope::UNNUMBERED;
         let mut frame = Vec::new();
         match decision_request {
             DecisionRequest::Check(intent) => check(intent).encode(envelope, &mut frame)?,
@@ -376,7 +376,7 @@ impl Client {
     /// [`ClientError`]; `FORBIDDEN` without the capability check.
     pub async fn session(&self) -> Result<Session, ClientError> {
         let frame = self.call(&Request::Session, None).await?;
-        match response(&frame)? {
+        match decode_response(&frame)? {
             Response::Session(answer) => Ok(Session::new(&answer)),
             _ => Err(ClientError::WrongAnswer),
         }
@@ -389,7 +389,7 @@ impl Client {
     pub async fn ping(&self) -> Result<Duration, ClientError> {
         let sent_at = Instant::now();
         let frame = self.call(&Request::Ping(Ping { payload: &[] }), None).await?;
-        match response(&frame)? {
+        match decode_response(&frame)? {
             Response::Ping(_) => Ok(sent_at.elapsed()),
             _ => Err(ClientError::WrongAnswer),
         }
@@ -401,7 +401,7 @@ impl Client {
         deadline: Option<Duration>,
     ) -> Result<Bytes, ClientError> {
         let mut frame = Vec::new();
-        request.encode(Envelope::Call(0), &mut frame)?;
+        request.encode(Envelope::UNNUMBERED, &mut frame)?;
         self.exchange(frame, deadline, None).await
     }
 
@@ -431,7 +431,7 @@ impl Client {
                 Err(_) => return Err(ClientError::TimedOut { after }),
             };
 
-            match response(&bytes) {
+            match decode_response(&bytes) {
                 Ok(Response::Error(error)) if error.code == Code::ShuttingDown && may_repeat => {
                     may_repeat = false;
                 }
@@ -465,7 +465,7 @@ fn lease_nanos(lease: Duration) -> u64 {
 }
 
 /// Decodes the answer in a complete frame.
-fn response(frame: &[u8]) -> Result<Response<'_>, ClientError> {
+fn decode_response(frame: &[u8]) -> Result<Response<'_>, ClientError> {
     match next_frame(frame, ANSWER_BYTES_MAX) {
         Ok(Some((frame, _))) => Response::decode(&frame.message()).map_err(ClientError::BadAnswer),
         _ => Err(ClientError::WrongAnswer),
@@ -473,7 +473,7 @@ fn response(frame: &[u8]) -> Result<Response<'_>, ClientError> {
 }
 
 fn answer(frame: &[u8], description: Option<&Description>) -> Result<Answer, ClientError> {
-    match response(frame)? {
+    match decode_response(frame)? {
         Response::Check(answer) => Ok(Answer::from_wire(&answer, description)),
         _ => Err(ClientError::WrongAnswer),
     }

@@ -1,4 +1,4 @@
-//! Sends a request with a trailer, and keeps that of its answer.
+//! Sends a request with a [`Trailer`], and saves the answer's [`AnswerTrailer`] for the caller.
 
 use alloc::string::String;
 use alloc::sync::Arc;

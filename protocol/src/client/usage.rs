@@ -37,7 +37,7 @@ impl Client {
         let mut frame = Vec::new();
         let Description { handle, layout, .. } = *description;
         let request = Usage { handle, layout, values: description.sparse(&values) };
-        request.encode(Envelope::Call(0), &mut frame)?;
+        request.encode(Envelope::UNNUMBERED, &mut frame)?;
 
         let frame = self.exchange(frame, args.deadline, None).await?;
         let answer = answer_in(&frame).ok_or(ClientError::WrongAnswer)?;

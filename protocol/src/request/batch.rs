@@ -10,7 +10,7 @@ use crate::limits::{BATCH_ITEMS_MAX, FRAME_BYTES_MAX, HEADER_BYTES};
 use crate::status::Code;
 
 use super::Request;
-use super::fields::{Reply, open};
+use super::fields::{Reply, body_reader};
 
 /// BATCH: several requests in one frame. They are decided in order and answered in one frame.
 ///
@@ -40,7 +40,7 @@ impl<'a> Element<'a> for Message<'a> {
 
 impl<'a> Batch<'a> {
     pub(super) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
-        let mut reader = open(message)?;
+        let mut reader = body_reader(message)?;
         let at = reader;
         let count = reader.u32("count of items")?;
         let items = count as usize;

@@ -12,7 +12,7 @@ use crate::status::Code;
 
 use super::check::Check;
 use super::fields::{
-    Form, Intent, NO_LIMIT, Reply, RequestId, change_flags, index_or_none, open, read_cost,
+    Form, Intent, NO_LIMIT, Reply, RequestId, body_reader, change_flags, index_or_none, read_cost,
     read_lease, read_values, write_lease, write_presence, write_values,
 };
 use super::inline::{InlineLimit, InlineQuota};
@@ -38,7 +38,7 @@ pub struct Set<'a> {
 
 impl<'a> Set<'a> {
     pub(super) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
-        let mut reader = open(message)?;
+        let mut reader = body_reader(message)?;
         let handle = reader.u32("handle")?;
         let presence = reader.u32("presence")?;
         let layout = reader.u64("layout")?;
@@ -84,7 +84,7 @@ pub struct SetInline<'a> {
 
 impl<'a> SetInline<'a> {
     pub(super) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
-        let mut reader = open(message)?;
+        let mut reader = body_reader(message)?;
         let id = RequestId::read(&mut reader, message.flags)?;
         let at = reader;
         let limit = InlineLimit::read(&mut reader)?;
@@ -140,7 +140,7 @@ pub struct Adjust<'a> {
 
 impl<'a> Adjust<'a> {
     pub(super) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
-        let mut reader = open(message)?;
+        let mut reader = body_reader(message)?;
         let handle = reader.u32("handle")?;
         let presence = reader.u32("presence")?;
         let layout = reader.u64("layout")?;
@@ -196,7 +196,7 @@ pub struct AdjustInline<'a> {
 
 impl<'a> AdjustInline<'a> {
     pub(super) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
-        let mut reader = open(message)?;
+        let mut reader = body_reader(message)?;
         let units = read_amount(&mut reader)?;
         let id = RequestId::read(&mut reader, message.flags)?;
         let charged_at = read_charged_at(&mut reader, message.flags)?;
@@ -308,7 +308,7 @@ pub struct Release {
 
 impl Release {
     pub(super) fn decode(message: &Message<'_>) -> Result<Self, DecodeError> {
-        let mut reader = open(message)?;
+        let mut reader = body_reader(message)?;
         let permit = PermitId(reader.bytes("permit")?);
         reader.finish()?;
         Ok(Self { permit, reply: Reply::from_flags(message.flags) })
@@ -340,7 +340,7 @@ pub struct Renew {
 
 impl Renew {
     pub(super) fn decode(message: &Message<'_>) -> Result<Self, DecodeError> {
-        let mut reader = open(message)?;
+        let mut reader = body_reader(message)?;
         let permit = PermitId(reader.bytes("permit")?);
         let lease_nanos = read_lease(&mut reader, WINDOW_NANOS_MAX)?;
         reader.finish()?;

@@ -9,8 +9,8 @@ use crate::header::{Envelope, Flags, Op};
 use crate::limits::{COST_MAX, FRAME_BYTES_MAX, METERS_MAX, VALUE_BYTES_MAX};
 
 use super::fields::{
-    Form, Intent, RequestId, open, options, read_costs, read_deadline, read_values, write_presence,
-    write_values,
+    Form, Intent, RequestId, body_reader, optional_field_flags, read_costs, read_deadline,
+    read_values, write_presence, write_values,
 };
 
 /// The bytes with which every check begins: handle, presence, layout, and the count of costs.
@@ -97,7 +97,7 @@ impl<'a> Check<'a> {
 
     #[inline(never)]
     pub(crate) fn decode_any(message: &Message<'a>, intent: Intent) -> Result<Self, DecodeError> {
-        let mut reader = open(message)?;
+        let mut reader = body_reader(message)?;
         let flags = message.flags;
         let handle = reader.u32("handle")?;
         let presence = reader.u32("presence")?;
@@ -160,7 +160,7 @@ impl<'a> Check<'a> {
     }
 
     pub(crate) fn flags(&self) -> Flags {
-        options(self.deadline_nanos, self.id)
+        optional_field_flags(self.deadline_nanos, self.id)
             .union(self.form.to_flags())
             .union(Flags::TIED.only_if(self.tied))
             .union(Flags::NO_FORWARD.only_if(self.no_forward))

@@ -11,7 +11,7 @@ use crate::limits::{
 };
 use crate::status::Code;
 
-use super::fields::open;
+use super::fields::body_reader;
 
 /// The first four bytes of the body of HELLO.
 pub const MAGIC: [u8; 4] = *b"TOLL";
@@ -36,7 +36,7 @@ impl<'a> Hello<'a> {
     pub const TOKEN: u8 = 1;
 
     pub(super) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
-        let mut reader = open(message)?;
+        let mut reader = body_reader(message)?;
         let at = reader;
         let magic = reader.u32("magic")?;
         if magic != u32::from_le_bytes(MAGIC) {
@@ -87,7 +87,7 @@ pub struct Ping<'a> {
 
 impl<'a> Ping<'a> {
     pub(super) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
-        let mut reader = open(message)?;
+        let mut reader = body_reader(message)?;
         let payload = reader.bytes16("payload", PING_BYTES_MAX)?;
         reader.finish()?;
         Ok(Self { payload })
@@ -115,7 +115,7 @@ pub struct Prepare<'a> {
 
 impl<'a> Prepare<'a> {
     pub(super) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
-        let mut reader = open(message)?;
+        let mut reader = body_reader(message)?;
         let api = reader.name("api")?;
         let class = reader.name("class")?;
         reader.finish()?;

@@ -14,7 +14,7 @@ pub const NO_LIMIT: u16 = 0xFFFF;
 
 /// Checks that the op allows the message's must-understand flags, and returns a reader of its body.
 #[inline]
-pub(super) fn open<'a>(message: &Message<'a>) -> Result<Reader<'a>, DecodeError> {
+pub(super) fn body_reader<'a>(message: &Message<'a>) -> Result<Reader<'a>, DecodeError> {
     let allowed = message.op.flags_allowed();
     let needed = message.flags.0 & Flags::MUST_UNDERSTAND.0;
     if Flags(needed).without(allowed) == Flags::default() {
@@ -127,7 +127,7 @@ impl Form {
 
 /// The flags of the optional fields in a check's body.
 #[inline]
-pub(super) fn options(deadline_nanos: Option<u64>, id: Option<RequestId>) -> Flags {
+pub(super) fn optional_field_flags(deadline_nanos: Option<u64>, id: Option<RequestId>) -> Flags {
     let deadline = Flags::DEADLINE.only_if(deadline_nanos.is_some());
     deadline.union(Flags::REQUEST_ID.only_if(id.is_some()))
 }

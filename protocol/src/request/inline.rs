@@ -1,4 +1,4 @@
-//! Inline limits, and their CHECK and PEEK.
+//! [`InlineLimit`]s, and their CHECK and PEEK.
 
 use alloc::vec::Vec;
 
@@ -13,7 +13,8 @@ use crate::limits::{
 use crate::status::{Align, Code, Kind};
 
 use super::fields::{
-    Form, Intent, RequestId, in_range, open, options, read_cost, read_deadline, read_ranged,
+    Form, Intent, RequestId, body_reader, in_range, optional_field_flags, read_cost, read_deadline,
+    read_ranged,
 };
 
 /// The kind and the numbers of an inline limit. Their ranges are checked when they are decoded and
@@ -65,16 +66,76 @@ pub enum InlineQuota {
     },
 }
 
-/// One inline limit and the key of its counter.
+/// A limit that the request states itself, so that no policy needs to have it: for example, 100
+/// units a minute for the key `user:7`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct InlineLimit<'a> {
-    /// The cost of a check, or the used units in SET: at most [`COST_MAX`]. 0 in ADJUST.
+    /// In a [`CheckInline`], the cost. In a [`SetInline`](super::SetInline), the units that count
+    /// as used. Both are at most [`COST_MAX`]. In an [`AdjustInline`](super::AdjustInline), it is
+    /// 0.
     pub cost: u64,
     /// Kind and numbers.
     pub quota: InlineQuota,
-    /// Addresses the counter, together with the kind and, for limits with windows, window and
-    /// alignment.
+    /// Names the counter. Two inline limits use the same counter if they have the same key and kind
+    /// and, where the kind has them, the same window and alignment.
     pub key: &'a [u8],
+}
+
+/// A number whose range depends on the kind of the limit. The kind may come later in the frame, so
+/// the number is read first and checked afterwards.
+struct UncheckedField<'a> {
+    /// A reader that stands before the field, for the offset in an error.
+    at: Reader<'a>,
+    name: &'static str,
+    value: u64,
+}
+
+impl UncheckedField<'_> {
+    #[inline(always)]
+    fn within(&self, min: u64, max: u64) -> Result<u64, DecodeError> {
+        in_range(&self.at, self.name, self.value, min, max)?;
+        Ok(self.value)
+    }
+
+    /// Every kind has all fields on the wire. Those that it does not use must be 0.
+    #[inline(always)]
+    fn require_zero(&self) -> Result<(), DecodeError> {
+        in_range(&self.at, self.name, self.value, 0, 0)
+    }
+}
+
+/// An [`InlineQuota`] as the fields that every kind has on the wire.
+struct WireQuota {
+    kind: Kind,
+    units: u64,
+    window_nanos: u64,
+    burst: u64,
+    align: u8,
+}
+
+impl WireQuota {
+    fn of(quota: InlineQuota) -> Self {
+        match quota {
+            InlineQuota::Bucket { units, window_nanos, burst } => {
+                Self { window_nanos, burst, ..Self::new(Kind::Bucket, units) }
+            }
+            InlineQuota::Fixed { units, window_nanos, align } => {
+                Self { window_nanos, align: align.to_wire(), ..Self::new(Kind::Fixed, units) }
+            }
+            InlineQuota::Sliding { units, window_nanos } => {
+                Self { window_nanos, ..Self::new(Kind::Sliding, units) }
+            }
+            InlineQuota::Concurrent { units, lease_nanos } => {
+                Self { window_nanos: lease_nanos, ..Self::new(Kind::Concurrent, units) }
+            }
+            InlineQuota::Level { units } => Self::new(Kind::Level, units),
+            InlineQuota::Cap { units } => Self::new(Kind::Cap, units),
+        }
+    }
+
+    fn new(kind: Kind, units: u64) -> Self {
+        Self { kind, units, window_nanos: 0, burst: 0, align: 0 }
+    }
 }
 
 impl<'a> Element<'a> for InlineLimit<'a> {
@@ -82,64 +143,62 @@ impl<'a> Element<'a> for InlineLimit<'a> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         let cost = read_cost(reader, "cost")?;
         let units = read_ranged(reader, "units", UNITS_MIN, UNITS_MAX)?;
-        let window_at = *reader;
-        let window_nanos = reader.u64("window")?;
-        let burst_at = *reader;
-        let burst = reader.u64("burst")?;
+        let window = UncheckedField { at: *reader, name: "window", value: reader.u64("window")? };
+        let burst = UncheckedField { at: *reader, name: "burst", value: reader.u64("burst")? };
         let kind_at = *reader;
         let kind = reader.u8("kind")?;
-        let align_at = *reader;
-        let align = reader.u8("align")?;
-
-        // Every kind has all fields. Those that it does not use must be 0.
-        let window = |min, max| in_range(&window_at, "window", window_nanos, min, max);
-        let windowed = || window(WINDOW_NANOS_MIN, WINDOW_NANOS_MAX);
-        let no_burst = || in_range(&burst_at, "burst", burst, 0, 0);
-        let no_align = || in_range(&align_at, "align", u64::from(align), 0, 0);
+        let align =
+            UncheckedField { at: *reader, name: "align", value: reader.u8("align")?.into() };
 
         let quota = match Kind::from_wire(kind) {
             Some(Kind::Bucket) => {
-                windowed()?;
-                in_range(&burst_at, "burst", burst, UNITS_MIN, UNITS_MAX)?;
-                no_align()?;
+                let window_nanos = window.within(WINDOW_NANOS_MIN, WINDOW_NANOS_MAX)?;
+                let burst = burst.within(UNITS_MIN, UNITS_MAX)?;
+                align.require_zero()?;
                 InlineQuota::Bucket { units, window_nanos, burst }
             }
             Some(Kind::Fixed) => {
-                windowed()?;
-                no_burst()?;
-                let found = u64::from(align);
-                let Some(align) = Align::from_wire(align) else {
-                    return Err(align_at.out_of_range(Code::BadLimit, "align", found, 0, 1));
+                let window_nanos = window.within(WINDOW_NANOS_MIN, WINDOW_NANOS_MAX)?;
+                burst.require_zero()?;
+                let UncheckedField { at, name, value } = align;
+                let Some(align) = Align::from_wire(value as u8) else {
+                    return Err(at.out_of_range(Code::BadLimit, name, value, 0, 1));
                 };
                 InlineQuota::Fixed { units, window_nanos, align }
             }
             Some(Kind::Sliding) => {
-                windowed()?;
-                no_burst()?;
-                no_align()?;
+                let window_nanos = window.within(WINDOW_NANOS_MIN, WINDOW_NANOS_MAX)?;
+                burst.require_zero()?;
+                align.require_zero()?;
                 InlineQuota::Sliding { units, window_nanos }
             }
             Some(Kind::Concurrent) => {
-                windowed()?;
-                no_burst()?;
-                no_align()?;
+                let window_nanos = window.within(WINDOW_NANOS_MIN, WINDOW_NANOS_MAX)?;
+                burst.require_zero()?;
+                align.require_zero()?;
                 InlineQuota::Concurrent { units, lease_nanos: window_nanos }
             }
             Some(Kind::Level) => {
-                window(0, 0)?;
-                no_burst()?;
-                no_align()?;
+                window.require_zero()?;
+                burst.require_zero()?;
+                align.require_zero()?;
                 InlineQuota::Level { units }
             }
             Some(Kind::Cap) => {
-                window(0, 0)?;
-                no_burst()?;
-                no_align()?;
+                window.require_zero()?;
+                burst.require_zero()?;
+                align.require_zero()?;
                 InlineQuota::Cap { units }
             }
             // A calendar limit needs a time zone, which only a policy can name.
             Some(Kind::Calendar) | None => {
-                return Err(kind_at.out_of_range(Code::BadLimit, "kind", u64::from(kind), 1, 0));
+                let offset = kind_at.offset();
+                return Err(DecodeError::without_range(
+                    Code::BadLimit,
+                    "kind",
+                    offset,
+                    kind.into(),
+                ));
             }
         };
 
@@ -148,24 +207,9 @@ impl<'a> Element<'a> for InlineLimit<'a> {
     }
 
     fn write(&self, writer: &mut Writer<'_>) {
-        let (kind, align, units, window_nanos, burst) = match self.quota {
-            InlineQuota::Bucket { units, window_nanos, burst } => {
-                writer.check("burst", burst, UNITS_MAX);
-                (Kind::Bucket, 0, units, window_nanos, burst)
-            }
-            InlineQuota::Fixed { units, window_nanos, align } => {
-                (Kind::Fixed, align.to_wire(), units, window_nanos, 0)
-            }
-            InlineQuota::Sliding { units, window_nanos } => {
-                (Kind::Sliding, 0, units, window_nanos, 0)
-            }
-            InlineQuota::Concurrent { units, lease_nanos } => {
-                (Kind::Concurrent, 0, units, lease_nanos, 0)
-            }
-            InlineQuota::Level { units } => (Kind::Level, 0, units, 0, 0),
-            InlineQuota::Cap { units } => (Kind::Cap, 0, units, 0, 0),
-        };
+        let WireQuota { kind, units, window_nanos, burst, align } = WireQuota::of(self.quota);
 
+        writer.check("burst", burst, UNITS_MAX);
         writer.check("cost", self.cost, COST_MAX);
         writer.check("units", units, UNITS_MAX);
         writer.check("window", window_nanos, WINDOW_NANOS_MAX);
@@ -185,10 +229,10 @@ impl<'a> Element<'a> for InlineLimit<'a> {
 pub struct CheckInline<'a> {
     /// Whether to charge or only to decide.
     pub intent: Intent,
-    /// The blocks that the answer should have; `rendered` is ignored.
+    /// What the answer should have besides the decision. [`Form::rendered`] is ignored.
     pub form: Form,
-    /// The server gives back the permit when the connection closes. Ignored in a peek, which gets
-    /// no permit.
+    /// Whether the server gives back the [`Permit`](crate::Permit) when the connection closes.
+    /// Ignored in a peek, which gets no permit.
     pub tied: bool,
     /// A cluster node that is not the leader answers NOT_LEADER instead of forwarding the check.
     /// Ignored in a peek, which is never forwarded.
@@ -205,7 +249,7 @@ pub struct CheckInline<'a> {
 
 impl<'a> CheckInline<'a> {
     pub(super) fn decode(message: &Message<'a>, intent: Intent) -> Result<Self, DecodeError> {
-        let mut reader = open(message)?;
+        let mut reader = body_reader(message)?;
         let flags = message.flags;
         let at = reader;
         let count = usize::from(reader.u8("count of limits")?);
@@ -235,12 +279,13 @@ impl<'a> CheckInline<'a> {
             Intent::Charge => Op::CHECK_INLINE,
             Intent::Peek => Op::PEEK_INLINE,
         };
-        let id = self.id.filter(|_| self.intent == Intent::Charge);
-        let charging = Flags::TIED
-            .only_if(self.tied)
-            .union(Flags::NO_FORWARD.only_if(self.no_forward))
-            .only_if(self.intent == Intent::Charge);
-        let options = charging.union(options(self.deadline_nanos, id));
+
+        // A peek has no id, and neither of the flags for charges.
+        let is_charge = self.intent == Intent::Charge;
+        let id = self.id.filter(|_| is_charge);
+        let tied = Flags::TIED.only_if(is_charge && self.tied);
+        let no_forward = Flags::NO_FORWARD.only_if(is_charge && self.no_forward);
+        let options = tied.union(no_forward).union(optional_field_flags(self.deadline_nanos, id));
         let form = Form { numbers: self.form.numbers, rendered: false };
 
         let mut writer = Writer::begin(out, envelope, op, form.to_flags().union(options));

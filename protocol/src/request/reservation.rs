@@ -13,7 +13,7 @@ use crate::permit::{ParseIdError, PermitId};
 use crate::status::Code;
 
 use super::check::Check;
-use super::fields::{Intent, Reply, open, read_cost, read_costs, read_lease, write_lease};
+use super::fields::{Intent, Reply, body_reader, read_cost, read_costs, read_lease, write_lease};
 
 /// The id of a reservation. It is opaque, cannot be guessed, and is valid on any connection to any
 /// node. Its text form is that of a [`PermitId`].
@@ -48,7 +48,7 @@ pub struct Reserve<'a> {
 
 impl<'a> Reserve<'a> {
     pub(crate) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
-        let mut reader = open(message)?;
+        let mut reader = body_reader(message)?;
         let lease_nanos = read_lease(&mut reader, RESERVATION_NANOS_MAX)?;
         let count = read_count(&mut reader, "count of minimums")?;
         let at_least = read_costs(&mut reader, count, "at least")?;
@@ -99,7 +99,7 @@ pub enum Step<'a> {
 
 impl<'a> FollowUp<'a> {
     pub(crate) fn decode(message: &Message<'a>) -> Result<Self, DecodeError> {
-        let mut reader = open(message)?;
+        let mut reader = body_reader(message)?;
         let reservation = ReservationId(reader.bytes("reservation")?);
         let step = match message.op {
             Op::PROLONG => Step::Prolong {
@@ -167,6 +167,9 @@ impl<'a> Element<'a> for Total<'a> {
 }
 
 /// How many units of one meter a request has really used.
+///
+/// A reservation is settled with these amounts. The request that asks for a caller's limits is
+/// another type, [`usage::Usage`](crate::usage::Usage).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage<'a> {
     /// The meter's name.

@@ -1,4 +1,8 @@
-//! Keeps checks at the leader from overtaking the reports and releases that began before the move.
+//! Keeps the order of requests when a client [moves to the leader](super::leader).
+//!
+//! For example, a release may still be on its way through the old node. A check that went straight
+//! to the leader could overtake it, and find the permit in use. So checks wait for the reports and
+//! releases that began before the move.
 
 use core::mem;
 use core::sync::atomic::AtomicBool;
@@ -15,7 +19,8 @@ pub(super) struct Drain {
     running: Mutex<watch::Sender<()>>,
     /// Locked for writing while checks must wait.
     gate: RwLock<()>,
-    /// Spares checks the lock. The change of the node in use publishes it.
+    /// Whether `gate` is locked, so that checks need not touch it otherwise. It is set before the
+    /// node in use changes, so a check that sees the new node sees this too.
     is_shut: AtomicBool,
 }
 

@@ -33,13 +33,18 @@ struct TrackedSession {
     kept_alive_at: Instant,
 }
 
+struct IssuedId {
+    id: RequestId,
+    /// Whether the server may answer its check from memory, which does not record the id.
+    may_be_forgotten: bool,
+}
+
 impl TrackedSession {
-    /// The next id, and whether the server may answer it from memory. `None` if the server could
-    /// then forget the oldest request in progress.
+    /// The next id. `None` if the server could then forget the oldest request in progress.
     ///
     /// An answer from memory does not count as a use of the session. So now and then an id must go
     /// through the log. Otherwise the session could be gone when a request has to be sent again.
-    fn next(&mut self) -> Option<(RequestId, bool)> {
+    fn next(&mut self) -> Option<IssuedId> {
         let window = u64::from(self.session.window());
         let lowest = self.in_progress.first().copied();
         if lowest.is_some_and(|lowest| self.session.last_sequence() + 1 >= lowest + window) {
@@ -54,7 +59,7 @@ impl TrackedSession {
         if !may_be_forgotten {
             self.kept_alive_at = self.used_at;
         }
-        Some((id, may_be_forgotten))
+        Some(IssuedId { id, may_be_forgotten })
     }
 
     /// Whether the server may soon forget the session.
@@ -112,7 +117,9 @@ impl Ids {
         let mut sessions = self.lock();
         sessions.retain(|session| !session.is_stale());
         match sessions.iter_mut().find_map(TrackedSession::next) {
-            Some((id, may_be_forgotten)) => NextId::Id(IdGuard { ids: self, id, may_be_forgotten }),
+            Some(IssuedId { id, may_be_forgotten }) => {
+                NextId::Id(IdGuard { ids: self, id, may_be_forgotten })
+            }
             None if sessions.len() >= SESSIONS_MAX => NextId::Full,
             None => NextId::NeedsSession,
         }

@@ -55,8 +55,9 @@ impl Preference {
         }
     }
 
-    /// Whether this request gets NO_FORWARD. That is true for one after each pause.
-    pub(super) fn take_turn(&self, node: &Client) -> bool {
+    /// Whether this request gets NO_FORWARD, which finds out whether its node leads. After each
+    /// pause, only the first caller gets true.
+    pub(super) fn claim_leader_probe(&self, node: &Client) -> bool {
         if !self.is_on.load(Relaxed) || self.log_answers.load(Relaxed) < LOG_ANSWERS_MIN {
             return false;
         }

@@ -2,8 +2,9 @@
 //! node.
 //!
 //! A request tries for an exact answer for three quarters of its time. If a node has said meanwhile
-//! that it cannot decide, the rest is for a last try there. Later requests go straight to that
-//! node, until it answers exactly, or some node opens a session.
+//! that it cannot decide, the rest is for a *last try* there, which lets the node answer from its
+//! private counters. Later requests go straight to that node, until it answers exactly, or some
+//! node opens a session.
 
 use alloc::sync::{Arc, Weak};
 use alloc::vec::Vec;
@@ -49,16 +50,17 @@ impl Cluster {
     ) -> Result<T, ClientError> {
         let deadline = args.deadline.unwrap_or(self.0.deadline);
         let until = Instant::now() + deadline;
-        let last_within = Some(deadline / LAST_TRY_DIVISOR);
-        let mut tries = self.tries(until).with_last_try(last_within);
+        let last_try_time = Some(deadline / LAST_TRY_DIVISOR);
+        let mut tries = self.tries(until).with_last_try(last_try_time);
         let needs_id = !matches!(decision_request, DecisionRequest::Check(Intent::Peek));
-        let mut taken = None;
+        let mut id_guard = None;
 
         loop {
-            let id = taken.as_ref().map(IdGuard::id);
+            let id = id_guard.as_ref().map(IdGuard::id);
             let outcome = if let Some(node) = tries.last_node() {
                 let after = tries.left();
-                let last = args.clone().last_try(id.filter(|_| tries.charged)).deadline(after);
+                let last =
+                    args.clone().last_try(id.filter(|_| tries.may_have_charged)).deadline(after);
                 let outcome =
                     timeout(after, call(&self.0.nodes[node], last, decision_request.again()));
                 let outcome = outcome.await.unwrap_or(Err(ClientError::TimedOut { after }));
@@ -73,13 +75,13 @@ impl Cluster {
                     return outcome;
                 }
                 continue;
-            } else if needs_id && taken.is_none() {
-                match self.take_id(until, last_within).await {
+            } else if needs_id && id_guard.is_none() {
+                match self.take_id(until, last_try_time).await {
                     Ok(guard) => {
-                        if !taken.insert(guard).may_be_forgotten() {
+                        if !id_guard.insert(guard).may_be_forgotten() {
                             decision_request = decision_request.again();
                         }
-                        tries = self.tries(until).with_last_try(last_within);
+                        tries = self.tries(until).with_last_try(last_try_time);
                         continue;
                     }
                     Err(error) => Err(error),
@@ -95,8 +97,13 @@ impl Cluster {
             };
 
             if id.is_some_and(|id| tries.is_forgotten(&outcome, id)) {
-                taken = None;
-            } else if !outcome.as_ref().is_err_and(may_try_again) || tries.last_node().is_none() {
+                id_guard = None;
+                continue;
+            }
+
+            let is_last_try_due =
+                outcome.as_ref().is_err_and(may_try_again) && tries.last_node().is_some();
+            if !is_last_try_due {
                 return outcome;
             }
         }
@@ -121,13 +128,13 @@ impl Cluster {
 
     /// Notes what a failed try says about its node. Returns whether that can take a last try.
     pub(super) fn note_failure(&self, node: usize, error: &ClientError) -> bool {
-        let is_resort = cannot_decide(error) && self.0.nodes[node].state.has_local_answers();
-        if is_resort {
+        let takes_last_try = cannot_decide(error) && self.0.nodes[node].state.has_local_answers();
+        if takes_last_try {
             self.outage().refused_at[node] = Some(Instant::now());
         } else if matches!(error, ClientError::Unreachable { .. } | ClientError::Lost { .. }) {
             self.forget_node(node);
         }
-        is_resort
+        takes_last_try
     }
 
     fn forget_node(&self, node: usize) {

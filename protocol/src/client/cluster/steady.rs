@@ -12,7 +12,7 @@ use super::{Cluster, Steady};
 use crate::client::connection::Command;
 use crate::client::node_state::NodeState;
 use crate::client::{
-    CheckArgs, Client, ClientError, DecisionRequest, Handle, Options, SecretFiles, response,
+    CheckArgs, Client, ClientError, DecisionRequest, Handle, Options, SecretFiles, decode_response,
 };
 use crate::header::{Envelope, Flags};
 use crate::permit::PermitId;
@@ -77,7 +77,7 @@ impl Cluster {
         let (reply, answered) = oneshot::channel();
         let mut frame = Vec::new();
         let release = Release { permit, reply: Reply::Wanted };
-        if release.encode(Envelope::Call(0), &mut frame).is_ok() {
+        if release.encode(Envelope::UNNUMBERED, &mut frame).is_ok() {
             let command = Command { frame: frame.into(), reply: Some(reply), copies: None };
             // A command that finds no room is dropped, which ends the wait below.
             let _ = self.preferred().commands.try_send(command);
@@ -87,7 +87,7 @@ impl Cluster {
         async move {
             let _tracked = tracked;
             let Ok(Ok(Ok(frame))) = timeout(within, answered).await else { return false };
-            matches!(response(&frame), Ok(Response::Release(_)))
+            matches!(decode_response(&frame), Ok(Response::Release(_)))
         }
     }
 }

@@ -14,21 +14,23 @@ use crate::status::Code;
 /// The shortest wait for the answer to one try, if that much time is left.
 const TRY_MIN: Duration = Duration::from_millis(50);
 
-/// A try that the last try cuts short gets at least the time of that one divided by this.
+/// An ordinary try ends early when the [last try](super::outage) is due. But it gets at least the
+/// last try's time divided by this.
 const SHORT_TRY_DIVISOR: u32 = 4;
 
 /// The tries of one request.
 pub(super) struct Tries<'c> {
     cluster: &'c Cluster,
     until: Instant,
-    /// The time that is kept for a last try; `None` if the request cannot have one.
-    last_within: Option<Duration>,
+    /// The time that is set aside for a [last try](super::outage); `None` if the request cannot
+    /// have one.
+    last_try_time: Option<Duration>,
     /// The index of the node that gets the first try.
     first: usize,
     failed_tries: usize,
     pause: Duration,
     /// Whether a failed try may have been charged.
-    pub(super) charged: bool,
+    pub(super) may_have_charged: bool,
     /// The error of a node with a wrong certificate. It counts only if all other nodes fail too.
     untrusted: Option<ClientError>,
 }
@@ -40,11 +42,11 @@ impl Cluster {
         Tries {
             cluster: self,
             until,
-            last_within: None,
+            last_try_time: None,
             first,
             failed_tries: 0,
             pause: self.0.pause,
-            charged: false,
+            may_have_charged: false,
             untrusted: None,
         }
     }
@@ -52,8 +54,8 @@ impl Cluster {
 
 impl<'c> Tries<'c> {
     /// Keeps this much time for a last try.
-    pub(super) fn with_last_try(self, last_within: Option<Duration>) -> Self {
-        Self { last_within, ..self }
+    pub(super) fn with_last_try(self, last_try_time: Option<Duration>) -> Self {
+        Self { last_try_time, ..self }
     }
 
     fn index(&self) -> usize {
@@ -71,14 +73,14 @@ impl<'c> Tries<'c> {
         let within = self.cluster.0.steady.as_ref().map_or(left / 2, |steady| steady.try_within);
 
         // A try that is cut short still gets the time that an answer needs.
-        let before_last = self.before_last().zip(self.last_within);
-        let most = before_last
+        let until_last_try = self.until_last_try().zip(self.last_try_time);
+        let most = until_last_try
             .map_or(left, |(before, last)| before.max(last / SHORT_TRY_DIVISOR).min(left));
         (&self.cluster.0.nodes[self.index()], within.max(TRY_MIN).min(most))
     }
 
-    /// Ends a try. Returns `None` to try again, or else the outcome. That is also the error before
-    /// a last try.
+    /// Ends a try. Returns `None` to try again, or else the outcome. When the last try is due, this
+    /// returns the error, and the caller makes that try.
     pub(super) async fn end<T>(
         &mut self,
         outcome: Result<Result<T, ClientError>, Elapsed>,
@@ -95,7 +97,7 @@ impl<'c> Tries<'c> {
             }
         };
 
-        self.charged |= !error.charged_nothing();
+        self.may_have_charged |= !error.charged_nothing();
         self.cluster.note_failure(self.index(), &error);
 
         match &self.cluster.0.steady {
@@ -107,15 +109,15 @@ impl<'c> Tries<'c> {
     /// Goes on to the next node, unless the time is too short. Returns the error that ends the
     /// tries.
     async fn after_failure(&mut self, error: ClientError) -> Option<ClientError> {
-        let before_last = self.before_last();
-        let is_too_late_to_pause = before_last.is_none() && self.left() <= self.pause;
+        let until_last_try = self.until_last_try();
+        let is_too_late_to_pause = until_last_try.is_none() && self.left() <= self.pause;
         if self.left().is_zero() || is_too_late_to_pause {
             return Some(error);
         }
 
         self.failed_tries += 1;
         if self.have_all_failed() {
-            sleep(self.pause.min(before_last.unwrap_or(self.pause))).await;
+            sleep(self.pause.min(until_last_try.unwrap_or(self.pause))).await;
             self.pause *= 2;
         }
         self.last_node().map(|_| error)
@@ -127,7 +129,7 @@ impl<'c> Tries<'c> {
         error: ClientError,
         steady: &Steady,
     ) -> Option<ClientError> {
-        let before_last = self.before_last();
+        let until_last_try = self.until_last_try();
         self.failed_tries += 1;
         if error.is_untrusted() {
             self.untrusted = Some(error.copy());
@@ -137,7 +139,7 @@ impl<'c> Tries<'c> {
             if let Some(untrusted) = self.untrusted.take() {
                 return Some(untrusted);
             }
-            sleep(self.pause.min(before_last.unwrap_or(self.left()))).await;
+            sleep(self.pause.min(until_last_try.unwrap_or(self.left()))).await;
             self.pause = (self.pause * 2).min(steady.pause_max);
         }
         (self.left().is_zero() || self.last_node().is_some()).then_some(error)
@@ -154,21 +156,21 @@ impl<'c> Tries<'c> {
         match outcome {
             Err(ClientError::Refused(error)) if error.code == Code::UnknownSession => {
                 self.cluster.0.ids.forget(id.session);
-                !self.charged && Instant::now() < self.until
+                !self.may_have_charged && Instant::now() < self.until
             }
             _ => false,
         }
     }
 
     /// The time until the last try, if the request has one and a node can take it.
-    fn before_last(&self) -> Option<Duration> {
-        let last_within = self.last_within?;
-        self.cluster.last_resort().map(|_| self.left().saturating_sub(last_within))
+    fn until_last_try(&self) -> Option<Duration> {
+        let last_try_time = self.last_try_time?;
+        self.cluster.last_resort().map(|_| self.left().saturating_sub(last_try_time))
     }
 
     /// The node for the last try, if it is time for that.
     pub(super) fn last_node(&self) -> Option<usize> {
-        if self.before_last()?.is_zero() {
+        if self.until_last_try()?.is_zero() {
             self.cluster.begin_outage(self.cluster.last_resort()?);
         }
         self.cluster.local_node().filter(|_| !self.left().is_zero())

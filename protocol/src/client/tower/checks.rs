@@ -16,21 +16,27 @@ const FORWARDED: [&str; 3] = ["x-forwarded-for", "forwarded", "x-real-ip"];
 
 /// An extension with the checks that a request has passed.
 #[derive(Clone, Default)]
-struct Checks(Vec<(Arc<LimiterState>, Arc<Facts>)>);
+struct Checks(Vec<PassedCheck>);
+
+#[derive(Clone)]
+struct PassedCheck {
+    limiter: Arc<LimiterState>,
+    facts: Arc<Facts>,
+}
 
 impl LimiterState {
     /// Notes a check of a request. Returns whether the request has passed the same check before.
     pub(super) fn is_repeated(self: &Arc<Self>, request: &mut Parts, facts: &Arc<Facts>) -> bool {
         let mut checks = request.extensions.remove::<Checks>().unwrap_or_default();
         let own = &self.settings;
-        let alike = checks.0.iter().filter(|(other, _)| {
-            other.settings.servers == own.servers
-                && other.settings.api_and_class().0 == own.api_and_class().0
+        let alike = checks.0.iter().filter(|passed| {
+            passed.limiter.settings.servers == own.servers
+                && passed.limiter.settings.api_and_class().0 == own.api_and_class().0
         });
         let mut alike = alike.peekable();
         let meets_layer_twice = alike.peek().is_some();
-        let is_same =
-            alike.any(|(other, asked)| other.settings.api == own.api && asked.is_like(facts));
+        let is_same = alike
+            .any(|passed| passed.limiter.settings.api == own.api && passed.facts.is_like(facts));
 
         if meets_layer_twice {
             let then = if is_same {
@@ -42,7 +48,7 @@ impl LimiterState {
             self.warn_once(&self.has_told_twice, &text);
         }
 
-        checks.0.push((self.clone(), facts.clone()));
+        checks.0.push(PassedCheck { limiter: self.clone(), facts: facts.clone() });
         request.extensions.insert(checks);
         is_same
     }

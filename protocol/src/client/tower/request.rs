@@ -91,15 +91,15 @@ impl Facts {
         args
     }
 
-    /// The server takes a segment `.` or `..` for a step, while a router may take it for a
-    /// parameter. If the path has such segments, this returns one that the server reads as that
-    /// router does.
+    /// The server resolves the segments `.` and `..`, while a router may take them for parameters.
+    /// If the path has such segments, this returns one that the server reads as that router does:
+    /// `/users/../posts` becomes `/users/.../posts`.
     pub(super) fn dots_as_text(&self) -> Option<String> {
         let (_, path) = self.attributes.iter().rfind(|(name, _)| name == "path")?;
         let path = String::from_utf8_lossy(path);
-        let is_step = |segment: &str| matches!(dots(segment), Some(1 | 2));
-        let segments = path.split('/').map(|each| if is_step(each) { "..." } else { each });
-        path.split('/').any(is_step).then(|| segments.collect::<Vec<_>>().join("/"))
+        let is_dot_segment = |segment: &str| matches!(dots(segment), Some(1 | 2));
+        let segments = path.split('/').map(|each| if is_dot_segment(each) { "..." } else { each });
+        path.split('/').any(is_dot_segment).then(|| segments.collect::<Vec<_>>().join("/"))
     }
 }
 

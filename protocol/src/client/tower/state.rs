@@ -112,7 +112,7 @@ impl LimiterState {
     }
 
     /// Notes that a request has got a decision.
-    pub(super) fn decided(&self) {
+    pub(super) fn note_decision(&self) {
         let line = self.log().decided();
         self.write(line);
     }

@@ -34,7 +34,10 @@ impl Limiter {
     pub(super) async fn judge(&self, head: &mut Parts, facts: &Facts, args: CheckArgs) -> Verdict {
         let hides_limit = match facts.dots_as_text() {
             Some(path) => {
-                !self.peek(facts.args().value("path", path)).await.is_ok_and(|seen| seen.unmatched)
+                // Dots are harmless only if the path, as the router reads it, matches no limit.
+                let peeked = self.peek(facts.args().value("path", path)).await;
+                let is_harmless = peeked.is_ok_and(|answer| answer.unmatched);
+                !is_harmless
             }
             None => false,
         };
@@ -58,7 +61,7 @@ impl Limiter {
             Err(error) => return self.failed(&error),
         };
 
-        let verdict = self.decided(&mut answer, permit);
+        let verdict = self.verdict_of(&mut answer, permit);
         let frame = frame.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
         let decided = self.description().map(|known| Decided::new(answer, known, &frame));
         self.show(head, decided, verdict)
@@ -103,7 +106,7 @@ impl Limiter {
     }
 
     /// The verdict by a server's answer. It takes the answer's `rendered`.
-    fn decided(&self, answer: &mut Answer, permit: Option<HeldPermit>) -> Verdict {
+    fn verdict_of(&self, answer: &mut Answer, permit: Option<HeldPermit>) -> Verdict {
         if answer.failed_open {
             let text = if answer.is_local() {
                 "a node gave a local answer, so a request passed without an exact decision"
@@ -112,7 +115,7 @@ impl Limiter {
             };
             self.state.warn(Warning::FailedOpen, text.into());
         } else if !answer.is_local() {
-            self.state.decided();
+            self.state.note_decision();
         }
 
         let is_allowed = answer.is_allowed();
