@@ -21,10 +21,11 @@ pub(super) struct Ahead {
     applied: u64,
 }
 
-struct PendingKey {
+/// What a key will be once the record with this serial number is applied.
+pub(super) struct PendingKey {
     serial: u64,
     /// `None`: the key is deleted.
-    entry: Option<StoreEntry>,
+    pub(super) entry: Option<StoreEntry>,
 }
 
 struct PendingClear {
@@ -39,9 +40,9 @@ struct PendingGrowth {
 }
 
 impl Ahead {
-    /// `None`: the key has no change of its own.
-    pub(super) fn get(&self, location: Location) -> Option<Option<&StoreEntry>> {
-        self.keys.get(&location).map(|key| key.entry.as_ref())
+    /// The last change of a key, if one is on its way. A [`Clear`] does not count as one.
+    pub(super) fn get(&self, location: Location) -> Option<&PendingKey> {
+        self.keys.get(&location)
     }
 
     /// The changed keys of a page.

@@ -1,4 +1,4 @@
-//! What a command has done to the keys, once its draft is finished.
+//! What a command has done to the keys, once its [`Draft`](crate::draft::Draft) is finished.
 
 use tollkeeper_engine::store::effects::{encode_delete, encode_put};
 use tollkeeper_engine::store::{Location, Store, StoreEntry, is_cleared};
@@ -11,7 +11,8 @@ pub(super) struct Change {
     pub(super) is_deleted: bool,
     /// `None`: it did not exist.
     pub(super) before: Option<Before>,
-    /// What has turned its old items into the new ones. `None`: the log gets them whole.
+    /// The edits that turn its old items into the new ones, encoded for the log. If this is `None`,
+    /// the log gets the whole value.
     pub(super) splices: Option<Vec<u8>>,
 }
 

@@ -58,7 +58,8 @@ struct OpenKey {
     /// `None`: it did not exist.
     before: Option<Before>,
     is_changed: bool,
-    /// What has turned its items into the present ones. `None`: the log gets them whole.
+    /// The edits that turn its old items into the new ones, encoded for the log. If this is `None`,
+    /// the log gets the whole value.
     splices: Option<Vec<u8>>,
 }
 
@@ -101,7 +102,8 @@ pub struct Draft<'a> {
     pub(super) sizes: Sizes,
     /// The database in which it opens keys.
     pub database: u8,
-    /// The project under which operators see the keys that it changes. With 0 they keep theirs.
+    /// The number of the [project](crate::projects) under which operators see the keys that it
+    /// changes. With 0, each key stays in the project that it has.
     pub project: u8,
     /// What is left for it. Once that is exceeded, the draft is dropped, whatever its command
     /// replies.
@@ -252,7 +254,7 @@ impl<'a> Draft<'a> {
         name: &[u8],
     ) -> Option<&'s StoreEntry> {
         let entry = match self.ahead.get(location) {
-            Some(pending) => pending,
+            Some(pending) => pending.entry.as_ref(),
             None => store.get(location, database, name).filter(|entry| !self.ahead.clears(entry)),
         };
         entry.filter(|entry| self.is_visible(entry))

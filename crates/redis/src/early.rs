@@ -8,8 +8,9 @@ pub type Confirming<'a> = Pin<Box<dyn Future<Output = Fate> + Send + 'a>>;
 
 /// A node of a cluster that replies early while it leads.
 pub trait EarlyStore: Send + Sync {
-    /// Evaluates the first units of a request, and appends their answer. `None`: the request has no
-    /// effect, and must go through the log. What was appended then means nothing.
+    /// Evaluates the first [`Unit`](crate::request::Unit)s of a request, and appends their answer.
+    /// `None`: the request has no effect, and must go through the log. What was appended then means
+    /// nothing.
     fn evaluate(
         &self,
         units: &[u8],

@@ -1,11 +1,10 @@
-//! Evaluates requests, one after the other. A single node makes the changes of each unit at once. A
-//! leader turns them into a record for the log, and remembers them until that is applied.
+//! Evaluates requests, one after the other. A single node makes the changes of each [`Unit`] at
+//! once. A leader turns them into a [`Record`] for the log, and remembers them until that is
+//! applied.
 
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::store::effects::{self, Record};
-use tollkeeper_engine::store::{
-    DATABASES, NAME_BYTES_MAX, NEVER, Serials, StoreError, bytes_for_new_keys,
-};
+use tollkeeper_engine::store::{NAME_BYTES_MAX, NEVER, Serials, StoreError, bytes_for_new_keys};
 use tollkeeper_engine::time::{Now, Timestamp};
 
 use super::ahead::Ahead;
@@ -14,6 +13,7 @@ use super::change::{Change, Clear};
 use super::draft::{Buffers, Draft, VALUE_BYTES_MAX};
 use super::known;
 use super::request::{Trouble, Unit};
+use super::scripts::SCRIPTS_DATABASE;
 use super::sizes::Sizes;
 use super::unit;
 use super::watches::Watches;
@@ -25,7 +25,8 @@ pub const OUTPUT_BYTES_MAX: usize = 1536 << 10;
 /// Once the answer and the effects have so many bytes, the other units must be sent again.
 const ANSWER_BYTES: usize = 48 << 10;
 
-/// The same for steps, so that other work need not wait for a long pipeline.
+/// Once a request has taken this many steps of its [`Budget`]s, its other units must be sent again.
+/// So other work need not wait for a long pipeline.
 pub const ANSWER_STEPS: u64 = 100_000;
 
 /// Even a full store lets keys grow by so many bytes, so that a counter can get another digit.
@@ -36,7 +37,8 @@ const SLIGHT_BYTES: u64 = 32;
 pub enum Effort {
     /// Units are evaluated for as long as each fits [`Budget::quick`].
     Quick,
-    /// Like `Quick`, up to a unit that clears keys, whose reply only the log can give.
+    /// Like `Quick`, for an [early reply](crate::early). It stops before a unit that clears keys,
+    /// because only the log can give that reply.
     Early,
     /// Only the first unit is evaluated, with [`Budget::slow`].
     Slow,
@@ -44,8 +46,8 @@ pub enum Effort {
 
 /// Where the next record of a leader goes. Each [`Record`] has a serial number, and names that of
 /// the one before.
-struct Chain {
-    /// The serial number of the last record, or 0 if the store has to say.
+struct RecordSequence {
+    /// The serial number of the last record, or 0 if it must be read from the store.
     last: u64,
     /// The serial number of the next one. No serial number is used twice.
     next: u64,
@@ -74,7 +76,7 @@ impl Demand {
         let mut has_new_key = false;
         for Change { entry, before, is_deleted, .. } in changes {
             // Scripts have a maximum of their own.
-            if entry.database() != DATABASES {
+            if entry.database() != SCRIPTS_DATABASE {
                 growth += if *is_deleted { 0 } else { entry.bytes() as i64 };
                 growth -= before.map_or(0, |before| before.bytes as i64);
                 has_new_key |= before.is_none() && !is_deleted;
@@ -107,7 +109,7 @@ fn encode_effects(clears: &[Clear], changes: &[Change], effects: &mut Vec<u8>) {
 /// Evaluates all requests of a single node, or those of a leader in one term.
 pub struct Evaluator {
     /// `None` on a single node.
-    chain: Option<Chain>,
+    sequence: Option<RecordSequence>,
     ahead: Ahead,
     watches: Watches,
     buffers: Buffers,
@@ -121,7 +123,7 @@ impl Evaluator {
     /// For a node without a cluster.
     pub fn alone() -> Self {
         Self {
-            chain: None,
+            sequence: None,
             ahead: Ahead::default(),
             watches: Watches::new(0),
             buffers: Buffers::default(),
@@ -133,7 +135,7 @@ impl Evaluator {
 
     /// For a leader that has applied all entries of earlier terms.
     pub fn leading(term: u64) -> Self {
-        let chain = Chain {
+        let sequence = RecordSequence {
             last: 0,
             next: 0,
             first: 0,
@@ -141,7 +143,7 @@ impl Evaluator {
             valid_until: NEVER,
             has_replied_early: false,
         };
-        Self { chain: Some(chain), watches: Watches::new(term), ..Self::alone() }
+        Self { sequence: Some(sequence), watches: Watches::new(term), ..Self::alone() }
     }
 
     /// The same with other thresholds.
@@ -164,7 +166,7 @@ impl Evaluator {
         effort: Effort,
         out: &mut Vec<u8>,
     ) -> Option<u64> {
-        if self.chain.is_none() {
+        if self.sequence.is_none() {
             return self.evaluate_units(state, request, bytes_max, clock, effort, out);
         }
 
@@ -186,20 +188,20 @@ impl Evaluator {
         effort: Effort,
         answer: &mut Vec<u8>,
     ) -> Option<(u64, Record<'_>)> {
-        let chain = self.chain.as_mut()?;
-        chain.has_replied_early |= effort == Effort::Early;
-        chain.effects.clear();
-        chain.effects.shrink_to(ANSWER_BYTES);
+        let sequence = self.sequence.as_mut()?;
+        sequence.has_replied_early |= effort == Effort::Early;
+        sequence.effects.clear();
+        sequence.effects.shrink_to(ANSWER_BYTES);
 
         let Serials { applied, refused } = state.store().serials();
-        let is_broken = refused >= chain.first;
-        if chain.last == 0 || is_broken {
+        let has_refused_record = refused >= sequence.first;
+        if sequence.last == 0 || has_refused_record {
             // All records behind a refused one are refused too, and their requests come again.
-            chain.next = chain.next.max(applied.max(refused) + 1);
-            chain.last = applied;
-            chain.first = chain.next;
+            sequence.next = sequence.next.max(applied.max(refused) + 1);
+            sequence.last = applied;
+            sequence.first = sequence.next;
             self.ahead = Ahead::default();
-            if chain.has_replied_early {
+            if sequence.has_replied_early {
                 self.watches.end_all();
             }
         }
@@ -212,13 +214,16 @@ impl Evaluator {
             steps = self.evaluate_units(state, request, bytes_max, clock, effort, answer)?;
         }
 
-        let chain = self.chain.as_mut()?;
-        let valid_until = core::mem::replace(&mut chain.valid_until, NEVER);
-        let after = chain.last;
-        let serial = chain.next;
-        chain.last = if applied > 0 { serial } else { 0 };
-        chain.next = serial + 1;
-        Some((steps, Record { after, serial, valid_until, effects: &chain.effects, answer: &[] }))
+        let sequence = self.sequence.as_mut()?;
+        let valid_until = core::mem::replace(&mut sequence.valid_until, NEVER);
+        let after = sequence.last;
+        let serial = sequence.next;
+        sequence.last = if applied > 0 { serial } else { 0 };
+        sequence.next = serial + 1;
+        Some((
+            steps,
+            Record { after, serial, valid_until, effects: &sequence.effects, answer: &[] },
+        ))
     }
 
     fn evaluate_units(
@@ -230,7 +235,7 @@ impl Evaluator {
         effort: Effort,
         answer: &mut Vec<u8>,
     ) -> Option<u64> {
-        let begin = answer.len();
+        let answer_start = answer.len();
         let mut steps = 0;
         for unit in Unit::all(request) {
             // The clocks of two threads may differ slightly.
@@ -251,7 +256,7 @@ impl Evaluator {
             let needs_log = effort == Effort::Early && !draft.clears.is_empty();
             if is_too_long || needs_log {
                 answer.truncate(from);
-                return (from > begin).then_some(steps);
+                return (from > answer_start).then_some(steps);
             }
 
             let done = match draft.budget.exceeded() {
@@ -273,8 +278,8 @@ impl Evaluator {
                 unit::fail(&unit, &refusal.message(), refusal.trouble_of_script(), largest, answer);
             }
 
-            let effects = self.chain.as_ref().map_or(0, |chain| chain.effects.len());
-            let is_long = answer.len() - begin + effects >= ANSWER_BYTES;
+            let effects = self.sequence.as_ref().map_or(0, |sequence| sequence.effects.len());
+            let is_long = answer.len() - answer_start + effects >= ANSWER_BYTES;
             if is_long || steps >= ANSWER_STEPS || effort == Effort::Slow {
                 break;
             }
@@ -291,9 +296,9 @@ impl Evaluator {
         bytes_max: &dyn Fn() -> u64,
         answer_bytes: usize,
     ) -> Result<(), Refusal> {
-        let is_leader = self.chain.is_some();
+        let is_leader = self.sequence.is_some();
         let mut unused = Vec::new();
-        let effects = self.chain.as_mut().map_or(&mut unused, |chain| &mut chain.effects);
+        let effects = self.sequence.as_mut().map_or(&mut unused, |sequence| &mut sequence.effects);
         let from = effects.len();
         let Demand { growth, capacity } = Demand::new(&self.changes, has_existing_key, bytes_max);
 
@@ -326,7 +331,7 @@ impl Evaluator {
             self.watches.note_change(change.location);
         }
 
-        let Some(chain) = &mut self.chain else {
+        let Some(sequence) = &mut self.sequence else {
             for Clear { database, prefix } in clears {
                 store.clear(*database, prefix);
             }
@@ -338,16 +343,16 @@ impl Evaluator {
 
         drop(store);
         for clear in clears {
-            self.ahead.clear(chain.next, clear);
+            self.ahead.clear(sequence.next, clear);
         }
-        self.ahead.grow(chain.next, growth);
+        self.ahead.grow(sequence.next, growth);
         for Change { location, entry, is_deleted, before, splices } in self.changes.drain(..) {
             if splices.is_some()
                 && let Some(before) = before
             {
-                chain.valid_until = chain.valid_until.min(before.expires_at);
+                sequence.valid_until = sequence.valid_until.min(before.expires_at);
             }
-            self.ahead.put(chain.next, location, (!is_deleted).then_some(entry));
+            self.ahead.put(sequence.next, location, (!is_deleted).then_some(entry));
         }
         Ok(())
     }

@@ -18,6 +18,8 @@
 //! | `scripts`, `watches` | `EVAL` and `SCRIPT`, and `WATCH` |
 //! | `unit` | one command or transaction |
 //! | `evaluator`, `slow` | all requests in one order, and the thread for the long ones |
+//! | `early` | replies that a leader sends before the log has committed their effects |
+//! | `sizes` | thresholds that tests make smaller |
 //! | `legacy` | requests while a cluster has a node of format 3 |
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]

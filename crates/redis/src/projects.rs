@@ -1,4 +1,4 @@
-//! The projects under which operators see the keys and requests of Redis clients.
+//! The [projects](RedisLimiter) under which operators see the keys and requests of Redis clients.
 
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::store::PROJECTS_MAX;
@@ -31,13 +31,16 @@ const FIRST_LIMIT: u16 = 0xff00;
 
 const _: () = assert!(PROJECTS.len() <= PROJECTS_MAX && LIMITS_MAX <= FIRST_LIMIT as usize);
 
-/// A limiter that was written for Redis. The first one stands for all that send plain commands.
+/// A *project*: a limiter that was written for Redis, such as express-rate-limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RedisLimiter(u8);
 
 impl RedisLimiter {
     /// How many projects there are.
     pub const COUNT: usize = 9;
+
+    /// Stands for all limiters that send plain commands, such as `INCR`.
+    pub const COUNTERS: Self = Self(0);
 
     /// Stands for all scripts that are not known.
     pub const SCRIPTS: Self = Self(8);

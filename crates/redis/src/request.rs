@@ -2,8 +2,8 @@
 //! leader, and its answer comes back in the log. `docs/internals/formats/cluster.md` describes
 //! both.
 //!
-//! A request is a row of [`Unit`]s. An answer is a row of [`Note`]s, with one reply for each of the
-//! first units. The others must be sent again.
+//! A request is a sequence of [`Unit`]s, and an answer is a sequence of [`Note`]s. An answer may
+//! end early: if it has three replies for five units, the last two units must be sent again.
 
 use tollkeeper_engine::store::framing::{put_bytes, put_written, take, take_bytes};
 use tollkeeper_engine::store::{DATABASES, QuotaUsage};
@@ -120,16 +120,17 @@ pub enum Note<'a> {
     ClearCount,
     /// A limiter has counted a request, or has got an error for it.
     Counted {
-        /// The number of the project.
+        /// The number of the [project](crate::projects).
         project: u8,
         /// Whether it has got no error.
         is_done: bool,
     },
-    /// The same, with the key's usage after the request, and its name.
+    /// A limiter has counted a request. This has the number of its project, the key's usage after
+    /// the request, and the key's name.
     Used(u8, QuotaUsage, &'a [u8]),
-    /// A command has deleted keys that it named, or many.
+    /// A command has deleted keys.
     Deleted {
-        /// Whether it was a clear.
+        /// Whether it deleted all keys with a prefix or of a database, and not keys that it named.
         is_clear: bool,
         /// Whether it surely happened.
         is_sure: bool,

@@ -12,6 +12,9 @@ use super::projects::RedisLimiter;
 use super::reply::{Reply, shown};
 use super::request::{Note, Trouble, Unit, flag};
 
+/// The database with the texts of scripts. It comes after the last one that clients can select.
+pub(super) const SCRIPTS_DATABASE: u8 = DATABASES;
+
 /// The most bytes of all scripts in a store of this size. Beyond half of this, `EVAL` runs a script
 /// without keeping it.
 pub(super) fn bytes_max(store_bytes_max: u64) -> u64 {
@@ -70,7 +73,7 @@ impl<'a> Evaluation<'a> {
         Some(split_inputs(count, rest).map(|inputs| Self { hash, text, inputs, only_reads }))
     }
 
-    /// The call of a known script.
+    /// The call of a [`Known`] script.
     pub(super) fn call(&self, known: &Known) -> Result<Call<'a>, CallError> {
         if self.only_reads && !known.program.only_reads() {
             return Err(CallError::ReadOnly);
@@ -78,7 +81,8 @@ impl<'a> Evaluation<'a> {
         known.call(self.inputs)
     }
 
-    /// Runs the script. Returns `None` if the reply is the count of a clear.
+    /// Runs the script. Returns `None` if the reply is the number of cleared keys, which is not
+    /// known yet: see [`Note::ClearCount`].
     pub(super) fn run(
         &self,
         unit: &Unit<'_>,
@@ -117,7 +121,7 @@ impl<'a> Evaluation<'a> {
         let script = Script { hash, text };
         let database = draft.database;
         draft.project = RedisLimiter::SCRIPTS.number();
-        let mut world = Caller { unit, draft, notes, only_reads: self.only_reads };
+        let mut world = ScriptWorld { unit, draft, notes, only_reads: self.only_reads };
         let ran = lua::run(script, self.inputs, &mut world);
         draft.database = database;
         let reply = match ran {
@@ -125,8 +129,8 @@ impl<'a> Evaluation<'a> {
             Err(error) => return refused(hash, error.to_string(), notes),
         };
 
-        let span = if self.text.is_some() { SENT_MILLIS } else { LOADED_MILLIS };
-        keep(script, stored.as_ref(), span, draft);
+        let retention = if self.text.is_some() { Retention::Sent } else { Retention::Loaded };
+        store_text(script, stored.as_ref(), retention, draft);
 
         // An error that a script returns on purpose does not say where it was raised.
         let has_failed = matches!(&reply, Reply::Error(text) if text.contains("user_script:"));
@@ -151,22 +155,58 @@ fn split_inputs<'a>(count: &[u8], words: &'a [&'a [u8]]) -> Result<Inputs<'a, 'a
 
 /// A script that was kept, perhaps by an earlier command of the draft.
 fn find(hash: &[u8], draft: &mut Draft<'_>) -> Option<StoreEntry> {
-    draft.peek(DATABASES, hash).or_else(|| {
-        let key = draft.open_in(DATABASES, hash);
-        Some(StoreEntry::new(DATABASES, hash, draft.value(key)?.clone(), &mut Vec::new()))
+    draft.peek(SCRIPTS_DATABASE, hash).or_else(|| {
+        let key = draft.open_in(SCRIPTS_DATABASE, hash);
+        Some(StoreEntry::new(SCRIPTS_DATABASE, hash, draft.value(key)?.clone(), &mut Vec::new()))
     })
 }
 
-/// Keeps a script for some time, unless it is new and there is no room for it.
-fn keep(script: Script<'_>, stored: Option<&StoreEntry>, span: i64, draft: &mut Draft<'_>) -> bool {
-    let room = || bytes_max((draft.store_bytes_max)()) / if span == SENT_MILLIS { 2 } else { 1 };
+/// How a client uses a script. That says how long its text is stored, and how much room it finds.
+#[derive(Clone, Copy)]
+enum Retention {
+    /// The client sends the text with `EVAL`.
+    Sent,
+    /// The client relies on the stored text: it uses `SCRIPT LOAD` or `EVALSHA`.
+    Loaded,
+}
+
+impl Retention {
+    fn millis(self) -> i64 {
+        match self {
+            Self::Sent => SENT_MILLIS,
+            Self::Loaded => LOADED_MILLIS,
+        }
+    }
+
+    /// The most bytes that all scripts may have together with a new one.
+    fn room(self, draft: &Draft<'_>) -> u64 {
+        let room = bytes_max((draft.store_bytes_max)());
+        match self {
+            Self::Sent => room / 2,
+            Self::Loaded => room,
+        }
+    }
+}
+
+/// Stores a script, or renews its expiry. Returns false if it is new and there is no room for it.
+fn store_text(
+    script: Script<'_>,
+    stored: Option<&StoreEntry>,
+    retention: Retention,
+    draft: &mut Draft<'_>,
+) -> bool {
+    let span = retention.millis();
     match stored {
         Some(stored) if stored.expires_at() > millis(draft.now.time) + span / 2 => return true,
-        None if draft.bytes_of(DATABASES) + script.text.len() as u64 > room() => return false,
+        None if draft.bytes_of(SCRIPTS_DATABASE) + script.text.len() as u64
+            > retention.room(draft) =>
+        {
+            return false;
+        }
         _ => {}
     }
 
-    let key = draft.open_in(DATABASES, script.hash);
+    let key = draft.open_in(SCRIPTS_DATABASE, script.hash);
     if draft.kind(key).is_none() {
         draft.create(key, ValueKind::String);
         draft.splice(key, 0..0, &[script.text]);
@@ -190,7 +230,7 @@ pub(super) fn script(words: &[&[u8]], draft: &mut Draft<'_>, notes: &mut Vec<u8>
             Reply::Array(replies)
         }
         [_, b"flush"] => {
-            draft.clear(DATABASES, b"");
+            draft.clear(SCRIPTS_DATABASE, b"");
             Note::Flushed.encode(notes);
             Reply::OK
         }
@@ -205,7 +245,7 @@ fn load(script: Script<'_>, draft: &mut Draft<'_>, notes: &mut Vec<u8>) -> Reply
     if let Err(error) = lua::compile(script, &mut draft.budget) {
         return refused(hash, error.to_string(), notes);
     }
-    if keep(script, stored.as_ref(), LOADED_MILLIS, draft) {
+    if store_text(script, stored.as_ref(), Retention::Loaded, draft) {
         return Reply::Bulk(hash.to_vec());
     }
 
@@ -236,14 +276,14 @@ fn refused(hash: &[u8], message: String, notes: &mut Vec<u8>) -> Reply {
 }
 
 /// What a running script reaches.
-struct Caller<'a, 'd> {
+struct ScriptWorld<'a, 'd> {
     unit: &'a Unit<'a>,
     draft: &'a mut Draft<'d>,
     notes: &'a mut Vec<u8>,
     only_reads: bool,
 }
 
-impl World for Caller<'_, '_> {
+impl World for ScriptWorld<'_, '_> {
     fn call(&mut self, words: &[&[u8]]) -> Reply {
         let name = words.first().copied().unwrap_or_default();
         let Some(command) = commands::find(name) else { return self.unknown(name) };
@@ -281,7 +321,7 @@ impl World for Caller<'_, '_> {
     }
 }
 
-impl Caller<'_, '_> {
+impl ScriptWorld<'_, '_> {
     fn unknown(&mut self, name: &[u8]) -> Reply {
         let name = shown(name).to_ascii_uppercase();
         self.draft.spend(UNKNOWN_COMMAND_STEPS);

@@ -1,5 +1,5 @@
-//! How known limiters store times and tokens. Their programs and the conversion of old keys share
-//! it.
+//! How [known](crate::known) limiters store times and tokens. Their programs and the conversion of
+//! old keys share it.
 
 /// Microseconds in a second.
 pub(super) const SECOND: i64 = 1_000_000;

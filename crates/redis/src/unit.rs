@@ -1,4 +1,4 @@
-//! Runs the commands of one unit on a draft, and writes the notes about it.
+//! Runs the commands of one [`Unit`] on a [`Draft`], and writes the [`Note`]s about it.
 
 use tollkeeper_engine::store::Program;
 
@@ -11,7 +11,7 @@ use super::request::{Note, Trouble, Unit, flag};
 use super::scripts::{self, Evaluation};
 use super::watches::Watches;
 
-/// The steps of a command besides its work on keys.
+/// The [steps](crate::budget) of a command besides its work on keys.
 const COMMAND_STEPS: usize = 40;
 
 /// A single command with at most so many words needs no allocation for them. Each `INCREX` fits.
@@ -60,7 +60,8 @@ fn run_transaction(
     Reply::Array(replies)
 }
 
-/// Returns `None` if the reply is the count of a clear.
+/// Returns `None` if the reply is the number of cleared keys, which is not known yet: see
+/// [`Note::ClearCount`].
 fn run_command(
     words: &[&[u8]],
     unit: &Unit<'_>,
@@ -114,7 +115,10 @@ fn run_on_keys(
 ) -> Reply {
     let replied = (command.run)(draft, words);
     match (command.access, &replied) {
-        (Access::Count, _) => Note::Counted { project: 0, is_done: replied.is_ok() }.encode(notes),
+        (Access::Count, _) => {
+            Note::Counted { project: RedisLimiter::COUNTERS.number(), is_done: replied.is_ok() }
+                .encode(notes)
+        }
         (_, Err(_) | Ok(Reply::Integer(0))) => {}
         (Access::Delete | Access::Clear, _) => {
             Note::Deleted { is_clear: command.access == Access::Clear, is_sure: true }
@@ -134,15 +138,18 @@ fn run_on_keys(
 /// Appends the notes about a unit that gets an error as a whole. `may_be_done`: it is not known
 /// whether it was performed.
 pub fn refuse(unit: &Unit<'_>, message: &str, may_be_done: bool, notes: &mut Vec<u8>) {
+    let counters = RedisLimiter::COUNTERS.number();
     for words in unit.commands() {
         let (access, project) = match Evaluation::of(&words) {
             Some(Ok(evaluation)) => match Known::of_hash(evaluation.hash) {
-                Some(known) if known.program == Program::Clear => (Access::Clear, 0),
+                Some(known) if known.program == Program::Clear => (Access::Clear, counters),
                 Some(known) if known.program.counts_request() => (Access::Count, known.project()),
                 Some(_) => continue,
                 None => (Access::Count, RedisLimiter::SCRIPTS.number()),
             },
-            _ => (commands::find(words[0]).map_or(Access::None, |command| command.access), 0),
+            _ => {
+                (commands::find(words[0]).map_or(Access::None, |command| command.access), counters)
+            }
         };
 
         match access {

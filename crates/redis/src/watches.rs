@@ -9,7 +9,7 @@ use tollkeeper_engine::store::{Location, NEVER, millis};
 
 use super::draft::Draft;
 
-/// The bytes that `EXEC` carries for each key: its place and its version.
+/// The bytes that `EXEC` carries for each key: its [`Location`] and its version.
 pub const WATCH_BYTES: usize = 16;
 
 /// The low bits of a version count watches. The others are the leader's term.
@@ -43,8 +43,8 @@ impl Watches {
         let value = draft.value(key);
 
         self.last_version += 1;
-        // The rest is renewed, because an earlier `WATCH` may have seen effects that were then
-        // lost.
+        // A key that is watched already keeps its version. Its database and expiry are read again,
+        // because an earlier `WATCH` may have seen effects that were then lost.
         let watch = Watch {
             version: self.find(location, draft).map_or(self.last_version, |watch| watch.version),
             database: value.map(|_| draft.database),

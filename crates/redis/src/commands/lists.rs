@@ -247,12 +247,12 @@ fn linsert(draft: &mut Draft, words: Words) -> Replied {
 fn ltrim(draft: &mut Draft, words: Words) -> Replied {
     let ranks = Ranks::parse(words[2], words[3])?;
     let (key, length) = open_list(draft, words)?;
-    let kept = ranks.among(length);
+    let remaining = ranks.among(length);
 
     // For `WATCH` this changes the key, even if it removes nothing.
     draft.set_kind(key, ValueKind::List);
-    draft.splice(key, kept.end..length, &[]);
-    draft.splice(key, 0..kept.start, &[]);
+    draft.splice(key, remaining.end..length, &[]);
+    draft.splice(key, 0..remaining.start, &[]);
     Ok(Reply::OK)
 }
 

@@ -253,18 +253,18 @@ fn shift_limbs_left(limbs: &mut Vec<u128>, mut left: i32) {
 
 /// Shifts to the right, and sets the lowest bit if any is lost.
 fn shift_to_odd(bits: u128, by: u32) -> u128 {
-    let kept = bits.unbounded_shr(by);
-    kept | u128::from(kept.unbounded_shl(by) != bits)
+    let shifted = bits.unbounded_shr(by);
+    shifted | u128::from(shifted.unbounded_shl(by) != bits)
 }
 
 /// Shifts to the right, and rounds to the nearest number. A tie goes to the even one.
 fn shift_to_nearest(bits: u128, by: u32) -> u128 {
-    let kept = bits.unbounded_shr(by);
+    let shifted = bits.unbounded_shr(by);
     let half = 1_u128.unbounded_shl(by.wrapping_sub(1));
-    let lost = bits - kept.unbounded_shl(by);
-    let is_odd_tie = lost == half && kept % 2 == 1;
+    let lost = bits - shifted.unbounded_shl(by);
+    let is_odd_tie = lost == half && shifted % 2 == 1;
     let rounds_up = half != 0 && (lost > half || is_odd_tie);
-    kept + u128::from(rounds_up)
+    shifted + u128::from(rounds_up)
 }
 
 #[cfg(test)]

@@ -171,12 +171,12 @@ fn combine<'a>(
         return Ok(all);
     }
 
-    let mut kept: Vec<_> = sets.iter().take(1).flat_map(members).collect();
+    let mut remaining: Vec<_> = sets.iter().take(1).flat_map(members).collect();
     for set in sets.iter().skip(1) {
-        spend(draft, kept.iter().map(|member| 2 + search_steps(set.len(), member)).sum())?;
-        kept.retain(|member| search(set, member).is_ok() == (operation == Intersection));
+        spend(draft, remaining.iter().map(|member| 2 + search_steps(set.len(), member)).sum())?;
+        remaining.retain(|member| search(set, member).is_ok() == (operation == Intersection));
     }
-    Ok(kept)
+    Ok(remaining)
 }
 
 /// `SUNION key...`, `SINTER` and `SDIFF`.

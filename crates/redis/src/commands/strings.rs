@@ -69,11 +69,19 @@ impl Expiry<'_> {
     }
 }
 
+/// What must be true of a key for `SET` to write it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Condition {
+    /// `XX`.
+    Exists,
+    /// `NX`.
+    Missing,
+}
+
 /// The options of `SET` and `GETEX`.
 #[derive(Default)]
 struct Options<'a> {
-    /// `XX` gives true, and `NX` false.
-    must_exist: Option<bool>,
+    condition: Option<Condition>,
     /// `GET`.
     replies_old: bool,
     expiry: Expiry<'a>,
@@ -86,8 +94,12 @@ impl<'a> Options<'a> {
         while let Some(word) = words.next() {
             let mut time = |form| words.next().map(|time| Expiry::Set(form, time)).ok_or(SYNTAX);
             match &*Keyword::of(word) {
-                b"nx" if options.must_exist != Some(true) => options.must_exist = Some(false),
-                b"xx" if options.must_exist != Some(false) => options.must_exist = Some(true),
+                b"nx" if options.condition != Some(Condition::Exists) => {
+                    options.condition = Some(Condition::Missing)
+                }
+                b"xx" if options.condition != Some(Condition::Missing) => {
+                    options.condition = Some(Condition::Exists)
+                }
                 b"get" => options.replies_old = true,
                 b"keepttl" => options.name_expiry(Expiry::Keep)?,
                 b"persist" => options.name_expiry(Expiry::Remove)?,
@@ -168,7 +180,7 @@ fn getrange(draft: &mut Draft, words: Words) -> Replied {
 /// `GETEX key [expiry]`.
 fn getex(draft: &mut Draft, words: Words) -> Replied {
     let options = Options::parse(&words[2..])?;
-    let has_option_of_set = options.must_exist.is_some()
+    let has_option_of_set = options.condition.is_some()
         || options.replies_old
         || matches!(options.expiry, Expiry::Keep);
     if has_option_of_set {
@@ -225,7 +237,12 @@ fn set_with(draft: &mut Draft, words: Words, text: &[u8], options: &Options) -> 
     } else {
         (draft.open(words[1]), None)
     };
-    if options.must_exist.is_some_and(|must| must != draft.kind(key).is_some()) {
+    let may_write = match options.condition {
+        None => true,
+        Some(Condition::Exists) => draft.kind(key).is_some(),
+        Some(Condition::Missing) => draft.kind(key).is_none(),
+    };
+    if !may_write {
         return Ok(old.unwrap_or(Reply::Null));
     }
 

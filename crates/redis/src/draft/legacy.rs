@@ -20,8 +20,13 @@ struct Converted {
     expires_at: i64,
     /// The units that it has used, unless its value is that number.
     used: Option<u64>,
-    /// The name and the item of another string, which has a part of the old value.
-    beside: Option<(Vec<u8>, Items)>,
+    timestamp_key: Option<TimestampKey>,
+}
+
+/// The second key of one of Spring's buckets. Format 3 had its time in the same key as its tokens.
+struct TimestampKey {
+    name: Vec<u8>,
+    items: Items,
 }
 
 /// Gives an old key its new form. It is written with the draft, even if that only reads it.
@@ -33,7 +38,7 @@ pub(super) fn convert_key(draft: &mut Draft<'_>, key: KeyId, old: &StoreEntry, v
     let value = Value { kind: new.kind, items: new.items, expires_at, label };
     draft.put(key, Some(value).filter(|value| !value.items.is_empty()));
 
-    if let Some((name, items)) = new.beside {
+    if let Some(TimestampKey { name, items }) = new.timestamp_key {
         let other = draft.open_in(old.database(), &name);
         let label = Label { used: Some(0), ..old.label() };
         draft.put(other, Some(Value { kind: ValueKind::String, items, expires_at, label }));
@@ -56,7 +61,7 @@ fn convert(entry: &StoreEntry, old: &OldValue, now: Now, slots: usize) -> Conver
         items: Items::default(),
         expires_at: entry.expires_at(),
         used: None,
-        beside: None,
+        timestamp_key: None,
     };
 
     match old {
@@ -66,8 +71,10 @@ fn convert(entry: &StoreEntry, old: &OldValue, now: Now, slots: usize) -> Conver
             let tokens = general(*tokens, REDIS_DIGITS);
             if let Some(second) = second_of(entry, now) {
                 new.items = items_of([&tokens]);
-                new.beside =
-                    Some((timestamp_key_of(entry.name()), items_of([&second.to_string()])));
+                new.timestamp_key = Some(TimestampKey {
+                    name: timestamp_key_of(entry.name()),
+                    items: items_of([&second.to_string()]),
+                });
             } else {
                 new.kind = ValueKind::Hash;
                 new.items = items_of(["last", &unix(*at).to_string(), "tokens", &tokens]);

@@ -1,4 +1,4 @@
-//! The known scripts for the token buckets of Traefik and of Spring Cloud Gateway.
+//! The [known](super::Known) scripts for the token buckets of Traefik and of Spring Cloud Gateway.
 
 use tollkeeper_engine::store::{Call, QuotaUsage, StoreError, ValueKind};
 
@@ -25,11 +25,12 @@ pub(super) fn traefik(keys: &mut Keys<'_, '_>, call: &Call<'_>) -> Decided {
     let is_large = keys.draft.kind(key) == Some(ValueKind::LargeHash);
     let fields =
         keys.items_as(key, if is_large { ValueKind::LargeHash } else { ValueKind::Hash })?;
-    // The Lua goes by the order of the fields, and not by their names.
+    // The Lua goes by the order of the fields, and not by their names. The items are `last`, its
+    // value, `tokens` and its value.
     let field = |at| fields.get(at).and_then(number).ok_or(NOT_A_NUMBER);
-    let (last, tokens) = if fields.len() == 4 { (field(1)?, field(3)?) } else { (0.0, 0.0) };
+    let (last_time, tokens) = if fields.len() == 4 { (field(1)?, field(3)?) } else { (0.0, 0.0) };
 
-    let left = (tokens + rate * (now - last).max(0.0)).min(burst) - 1.0;
+    let left = (tokens + rate * (now - last_time).max(0.0)).min(burst) - 1.0;
     let delay = if left < 0.0 { -left / rate } else { 0.0 };
     let is_denied = delay > delay_max;
     let tokens = if is_denied { (left + 1.0).min(burst) } else { left };
@@ -67,13 +68,15 @@ pub(super) fn spring(keys: &mut Keys<'_, '_>, call: &Call<'_>) -> Decided {
         b"" => keys.draft.open(&stored::timestamp_key_of(call.names[0])),
         name => keys.draft.open(name),
     };
-    // A conversion knows the name of the second key only if it is the usual one.
+    // The [conversion](legacy) of an old key knows the name of the second key only if it is the
+    // usual one.
     let old_second =
         || legacy::second_of(&keys.draft.peek(keys.draft.database, call.names[0])?, keys.draft.now);
     let tokens = keys.get_number(key)?.unwrap_or(burst);
-    let last = keys.get_number(timestamp)?.or_else(|| Some(old_second()? as f64)).unwrap_or(0.0);
+    let last_time =
+        keys.get_number(timestamp)?.or_else(|| Some(old_second()? as f64)).unwrap_or(0.0);
 
-    let found = (tokens + (now - last).max(0.0) * rate).min(burst);
+    let found = (tokens + (now - last_time).max(0.0) * rate).min(burst);
     let is_denied = found < cost;
     let tokens = if is_denied { found } else { found - cost };
 

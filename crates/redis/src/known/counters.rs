@@ -1,5 +1,5 @@
-//! The known scripts of @fastify/rate-limit and of NestJS' throttler, which count in a fixed
-//! window.
+//! The [known](super::Known) scripts of @fastify/rate-limit and of NestJS' throttler, which count
+//! in a fixed window.
 
 use tollkeeper_engine::store::{Call, Program, QuotaUsage, ValueKind};
 

@@ -1,4 +1,5 @@
-//! The commands that known scripts call, on keys that are open already. Times are milliseconds.
+//! The commands that [known](super::Known) scripts call, on keys that are open already. Times are
+//! milliseconds.
 
 use core::ops::Range;
 

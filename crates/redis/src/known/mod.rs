@@ -85,7 +85,8 @@ fn program(name: &str) -> Option<(Program, &'static [Argument])> {
     })
 }
 
-/// A known script.
+/// A script of a well-known limiter. It is recognised by its hash, and a [`Program`] does its work
+/// without Lua.
 pub struct Known {
     hash: &'static str,
     project: RedisLimiter,

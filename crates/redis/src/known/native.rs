@@ -1,5 +1,5 @@
-//! What each known script does, on the keys and values that its Lua uses. So a script that has
-//! changed a little goes on with the same counters.
+//! What each [known](super::Known) script does, on the keys and values that its Lua uses. So a
+//! script that has changed a little goes on with the same counters.
 //!
 //! Where the Lua uses its caller's time, these functions use ours. A stored time may come from any
 //! script, and so from any clock.

@@ -1,4 +1,4 @@
-//! The replies and usages that known scripts return.
+//! The replies and usages that [known](super::Known) scripts return.
 
 use tollkeeper_engine::store::QuotaUsage;
 

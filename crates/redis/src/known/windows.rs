@@ -1,4 +1,4 @@
-//! The known scripts for the moving and sliding windows of Python's `limits`.
+//! The [known](super::Known) scripts for the moving and sliding windows of Python's `limits`.
 
 use tollkeeper_engine::store::{Call, StoreError, ValueKind};
 
@@ -40,9 +40,12 @@ pub(super) fn moving_window(keys: &mut Keys<'_, '_>, key: KeyId, numbers: [i64; 
 
     let before = count_since(keys, key, start, usize::MAX)?;
     let mut usage = counted((before as i64).saturating_add(cost), quota);
-    // The Lua reads only this time. That differs if callers with other clocks have left disorder.
-    let last = usize::try_from(quota.saturating_sub(cost)).ok();
-    usage.is_denied = last.and_then(|at| number(keys.draft.items(key).get(at)?)) >= Some(start);
+    // The Lua does not count. With a quota of 10 and a cost of 3 there is room for 7 old units, so
+    // it denies if the eighth time is still in the window. That differs from counting only if
+    // callers with other clocks have left the times out of order.
+    let room_for_old = usize::try_from(quota.saturating_sub(cost)).ok();
+    usage.is_denied =
+        room_for_old.and_then(|at| number(keys.draft.items(key).get(at)?)) >= Some(start);
 
     // Unlike in the Lua, a cost of 0 leaves the expiry, because a read finds the window by it.
     if !usage.is_denied && cost > 0 {
@@ -50,8 +53,9 @@ pub(super) fn moving_window(keys: &mut Keys<'_, '_>, key: KeyId, numbers: [i64; 
         let is_long = size > keys.draft.sizes.exact_bytes_max / 2;
         // The Lua keeps as many times as its quota. A long list loses those that have left the
         // window, so that a large quota alone cannot overfill it.
-        let kept = if is_long { before } else { usize::MAX };
-        keys.write(key, ValueKind::List, kept.min(last.unwrap_or(kept))..usize::MAX, &[]);
+        let length_max = if is_long { before } else { usize::MAX };
+        let first_removed = length_max.min(room_for_old.unwrap_or(usize::MAX));
+        keys.write(key, ValueKind::List, first_removed..usize::MAX, &[]);
 
         add_times(keys, key, cost as usize, window, size)?;
         keys.pexpire(key, window);

@@ -8,6 +8,7 @@ use tollkeeper_engine::store::{CALL_NAME_BYTES_MAX, Call, CallOutcome, Program, 
 
 use crate::commands::{self, integer};
 use crate::known::{self, Known};
+use crate::projects::RedisLimiter;
 use crate::reply::{Reply, shown};
 use crate::request::{Note, Trouble, Unit, flag};
 use crate::scripts::Evaluation;
@@ -75,8 +76,13 @@ impl Shape {
 pub struct Format3Calls<'a> {
     /// The encoded calls.
     pub bytes: Vec<u8>,
-    /// `None`: an older node cannot perform the unit.
-    units: Vec<(Unit<'a>, Option<Vec<Shape>>)>,
+    units: Vec<TranslatedUnit<'a>>,
+}
+
+struct TranslatedUnit<'a> {
+    unit: Unit<'a>,
+    /// One for each of its commands, or `None` if an older node cannot perform the unit.
+    shapes: Option<Vec<Shape>>,
 }
 
 impl<'a> Format3Calls<'a> {
@@ -92,9 +98,9 @@ impl<'a> Format3Calls<'a> {
                 bytes.truncate(from);
             }
 
-            let is_last = matches!(shapes.as_deref(), Some([Shape::Done | Shape::Count]));
-            units.push((unit, shapes));
-            if is_last {
+            let clears_keys = matches!(shapes.as_deref(), Some([Shape::Done | Shape::Count]));
+            units.push(TranslatedUnit { unit, shapes });
+            if clears_keys {
                 break;
             }
         }
@@ -104,7 +110,7 @@ impl<'a> Format3Calls<'a> {
     /// Appends the answer, given what came of the calls.
     pub fn answer(self, called: &[CallOutcome], notes: &mut Vec<u8>) {
         let mut called = Call::all(&self.bytes).zip(called);
-        for (unit, shapes) in self.units {
+        for TranslatedUnit { unit, shapes } in self.units {
             let Some(shapes) = shapes else {
                 unit::fail(&unit, OLDER, Trouble::FailedCommand, None, notes);
                 continue;
@@ -189,7 +195,12 @@ fn translate_plain(name: &str, words: &[&[u8]], calls: &mut Vec<u8>) -> Result<S
     let mut push = |program, name, [one, two, three]: [i64; 3]| {
         push_call(
             calls,
-            Call { program, project: 0, names: [name, b""], numbers: [one, two, three, 0, 0] },
+            Call {
+                program,
+                project: RedisLimiter::COUNTERS.number(),
+                names: [name, b""],
+                numbers: [one, two, three, 0, 0],
+            },
         )
     };
     let number = |index: usize| integer(words[index]);

@@ -6,9 +6,9 @@ use std::hash::{BuildHasher, RandomState};
 use crate::number_text::{LUA_DIGITS, general};
 
 use super::arguments::{Returned, STEPS_PER_NUMBER, fail, refuse};
-use super::kept;
 use super::library::Library;
 use super::machine::{Failure, Lua, Outcome, Value};
+use super::registry;
 use super::settings::Settings;
 use super::views::{self, READ_ONLY};
 
@@ -110,7 +110,7 @@ fn pairs(lua: &mut Lua<'_>) -> Returned {
     }
 
     let is_view = views::push_real_table(lua)?;
-    lua.push_kept(if is_view { kept::NEXT_OF_VIEW } else { kept::NEXT })?;
+    lua.push_registered(if is_view { registry::NEXT_OF_VIEW } else { registry::NEXT })?;
     lua.push_copy(1)?;
     lua.push(Value::Nil)?;
     Ok(Outcome::Values(3))

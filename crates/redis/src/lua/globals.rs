@@ -1,9 +1,9 @@
 //! All that a script can reach. What is not listed here does not exist for it.
 
 use super::arguments::{Returned, fail, quoted};
-use super::kept::{GLOBALS, NEXT, NEXT_OF_VIEW, REAL_TABLES};
 use super::library::{Library, push_library};
 use super::machine::{Failure, Lua, Slot, Value};
+use super::registry::{GLOBALS, NEXT, NEXT_OF_VIEW, REAL_TABLES};
 use super::views::{push_view, put_function};
 use super::{Inputs, api, base, bit, json, msgpack, strings, structs};
 
@@ -21,12 +21,12 @@ const LIBRARIES: [(&str, &Library); 8] = [
 /// Gives a new interpreter its globals.
 pub(super) fn install(lua: &mut Lua<'_>) -> Result<(), Failure> {
     lua.push(Value::Table)?;
-    lua.keep(REAL_TABLES)?;
+    lua.register(REAL_TABLES)?;
     let originals = lua.push_libraries()?;
     let globals = push_library(lua, &base::BASE, originals)?;
     for (table, number) in [(originals, NEXT), (globals, NEXT_OF_VIEW)] {
         lua.push_field(table, "next")?;
-        lua.keep(number)?;
+        lua.register(number)?;
     }
 
     for (name, library) in LIBRARIES {
@@ -48,12 +48,12 @@ pub(super) fn install(lua: &mut Lua<'_>) -> Result<(), Failure> {
     let view = push_view(lua, globals)?;
     lua.put_copy(globals, "_G", view)?;
     lua.set_globals()?;
-    lua.keep(GLOBALS)
+    lua.register(GLOBALS)
 }
 
 /// Sets `KEYS` and `ARGV`.
 pub(super) fn set_inputs(lua: &mut Lua<'_>, inputs: Inputs<'_, '_>) -> Result<(), Failure> {
-    let globals = lua.push_kept(GLOBALS)?;
+    let globals = lua.push_registered(GLOBALS)?;
     for (name, words) in [(b"KEYS", inputs.keys), (b"ARGV", inputs.arguments)] {
         lua.push(Value::Text(name))?;
         let list = lua.push_array(words.len())?;

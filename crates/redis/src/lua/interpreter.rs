@@ -9,13 +9,14 @@ use crate::reply::Reply;
 use super::arguments::quoted;
 use super::header::HeaderError;
 use super::machine::{Failure, Lua, Machine, Value};
-use super::{HASH_DIGITS, Inputs, Script, World, globals, header, kept, replies};
+use super::{HASH_DIGITS, Inputs, Script, World, globals, header, registry, replies};
 
 /// The most compiled scripts of a thread, and their memory. The oldest makes room for a new one.
 const SCRIPTS_MAX: u16 = 512;
 const COMPILED_BYTES_MAX: usize = 1 << 20;
 
-/// An interpreter that one script has grown by more is dropped, which frees all at once.
+/// If one script makes the interpreter grow by more than this, the interpreter is dropped. That
+/// frees all its memory at once.
 const GROWTH_BYTES_MAX: usize = 512 << 10;
 
 /// Lua collects garbage as it runs. We do so if there is this much more than Lua should leave.
@@ -25,11 +26,13 @@ const GARBAGE_BYTES_MAX: usize = 256 << 10;
 /// and the meter would not know that it has a large value.
 const GARBAGE_BLOCK_BYTES_MAX: usize = 32 << 10;
 
-/// To begin and end a script, with its instructions after the last whole interval.
+/// The [steps](crate::budget) of beginning and ending a script. They also cover the instructions
+/// that it runs after they were last counted.
 const STEPS_PER_RUN: usize = 100;
 
-/// Compiling counts fewer steps than it takes, and brings its own time. Otherwise a long script
-/// would never fit a quick budget, and so never be compiled on the thread that needs it.
+/// Compiling counts fewer steps than it takes, and extends the budget's time by what it needs.
+/// Otherwise a long script would never fit a quick budget, and so never be compiled on the thread
+/// that needs it.
 const COMPILED_BYTES_PER_STEP: usize = 2;
 const NANOS_PER_COMPILED_BYTE: u64 = 50;
 const EXTRA_NANOS_MAX: u64 = 1_000_000;
@@ -53,8 +56,8 @@ pub(super) struct Interpreter {
 /// A compiled script.
 #[derive(Clone, Copy)]
 pub(super) struct Compiled {
-    /// The number under which the interpreter keeps its function.
-    kept: u16,
+    /// The number of its function in the [`registry`].
+    registry_number: u16,
     is_read_only: bool,
     bytes: usize,
     /// None of its constants is larger.
@@ -87,7 +90,7 @@ pub(super) fn with<T>(work: impl FnOnce(&mut Interpreter) -> T) -> T {
     result
 }
 
-/// The world while no script runs.
+/// The [`World`] while no script runs.
 struct Idle<'a>(&'a mut Budget);
 
 impl World for Idle<'_> {
@@ -137,7 +140,7 @@ impl Interpreter {
 
         let Self { machine, scripts, order, script_bytes, next_index, .. } = self;
         machine.enter(&mut Idle(budget), |lua| {
-            let kept = kept::FIRST_SCRIPT + *next_index;
+            let registry_number = registry::FIRST_SCRIPT + *next_index;
             let before = lua.meter().used();
             lua.push_compiled(code).map_err(|failure| match (failure, lua.get(lua.top())) {
                 (Failure::Thrown, Value::Text(text)) => CompileError::Syntax(quoted(text)),
@@ -151,13 +154,13 @@ impl Interpreter {
             {
                 *script_bytes -= oldest.bytes;
                 lua.push(Value::Nil)
-                    .and_then(|_| lua.keep(oldest.kept))
+                    .and_then(|_| lua.register(oldest.registry_number))
                     .map_err(|_| CompileError::OverBudget)?;
             }
 
-            lua.keep(kept).map_err(|_| CompileError::OverBudget)?;
+            lua.register(registry_number).map_err(|_| CompileError::OverBudget)?;
             let largest = lua.meter().largest().min(length);
-            let compiled = Compiled { kept, is_read_only, bytes, largest };
+            let compiled = Compiled { registry_number, is_read_only, bytes, largest };
             scripts.insert(*script.hash, compiled);
             order.push_back(*script.hash);
             *script_bytes += bytes;
@@ -216,7 +219,7 @@ fn call(
     lua.notice(compiled.largest);
     globals::set_inputs(lua, inputs)?;
 
-    let result = lua.push_kept(compiled.kept)?;
+    let result = lua.push_registered(compiled.registry_number)?;
     match lua.call(0, 1) {
         Ok(()) => replies::from_value(lua, result),
         Err(Failure::Thrown) => replies::from_error(lua, result, script.hash),

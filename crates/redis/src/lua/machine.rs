@@ -41,7 +41,7 @@ const DEPTH_MAX: usize = 64;
 /// A new array gets room for at most so many elements.
 const PREALLOCATED_MAX: usize = 1024;
 
-/// The registry has the handler of errors under this number. [`Lua::keep`] uses those above it.
+/// The registry has the handler of errors under this number. [`Lua::register`] uses those above it.
 const HANDLER: c_int = 1;
 
 /// A position on the stack of the current function. Its first argument is at 1.
@@ -438,8 +438,8 @@ impl Lua<'_> {
         self.push_with(|state| unsafe { c::lua_rawgeti_(state, table, index) })
     }
 
-    /// Pushes what [`Lua::keep`] has stored under a number.
-    pub(super) fn push_kept(&self, number: u16) -> Result<Slot, Failure> {
+    /// Pushes what [`Lua::register`] has stored under a number.
+    pub(super) fn push_registered(&self, number: u16) -> Result<Slot, Failure> {
         let index = HANDLER + 1 + c_int::from(number);
         // Safety: there is room.
         self.push_with(|state| unsafe { c::lua_rawgeti_(state, c::LUA_REGISTRYINDEX, index) })
@@ -569,7 +569,7 @@ impl Lua<'_> {
     }
 
     /// Takes a value, and stores it where no script can reach it.
-    pub(super) fn keep(&mut self, number: u16) -> Result<(), Failure> {
+    pub(super) fn register(&mut self, number: u16) -> Result<(), Failure> {
         let index = HANDLER + 1 + c_int::from(number);
         self.expect_values(1)?;
         // Safety: there is a value.

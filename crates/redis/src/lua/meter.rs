@@ -2,10 +2,10 @@
 
 use std::cell::Cell;
 
-/// A step makes, copies or compares so many bytes.
+/// A [step](crate::budget) makes, copies or compares so many bytes.
 pub(super) const BYTES_PER_STEP: usize = 16;
 
-/// To allocate a block, and later to collect it.
+/// The steps of allocating a block of memory, and of collecting it later.
 const STEPS_PER_BLOCK: u64 = 6;
 
 /// The most instructions, and the most calls, between two readings of the clock.
@@ -24,7 +24,7 @@ pub(super) struct Meter {
     largest: Cell<usize>,
     /// The instructions between two readings of the clock may work through so many bytes.
     bytes_per_reading: Cell<usize>,
-    /// Steps that the budget does not have yet.
+    /// The steps of allocations that have not been taken from the budget yet.
     unpaid: Cell<u64>,
 }
 

@@ -14,7 +14,7 @@ mod interpreter;
 
 mod header;
 
-mod kept;
+mod registry;
 
 mod library;
 

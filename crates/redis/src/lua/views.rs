@@ -2,8 +2,8 @@
 //! tables that read from the real one and refuse to be written.
 
 use super::arguments::fail;
-use super::kept::REAL_TABLES;
 use super::machine::{Failure, Function, Lua, Slot, Value};
+use super::registry::REAL_TABLES;
 
 /// Redis' error for a change of a shared table.
 pub(super) const READ_ONLY: &str = "Attempt to modify a readonly table";
@@ -17,7 +17,7 @@ pub(super) fn push_view(lua: &mut Lua<'_>, real: Slot) -> Result<Slot, Failure> 
     lua.put(metatable, "__metatable", Value::Bool(false))?;
     lua.set_metatable(view)?;
 
-    let tables = lua.push_kept(REAL_TABLES)?;
+    let tables = lua.push_registered(REAL_TABLES)?;
     lua.push_copy(view)?;
     lua.push_copy(real)?;
     lua.set(tables)?;
@@ -31,7 +31,7 @@ pub(super) fn push_real_table(lua: &mut Lua<'_>) -> Result<bool, Failure> {
         return Ok(false);
     }
 
-    let tables = lua.push_kept(REAL_TABLES)?;
+    let tables = lua.push_registered(REAL_TABLES)?;
     lua.push_copy(1)?;
     let real = lua.look_up(tables)?;
     let is_view = lua.get(real) == Value::Table;

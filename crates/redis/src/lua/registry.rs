@@ -1,5 +1,5 @@
-//! The numbers under which the interpreter [keeps](super::machine::Lua::keep) values out of the
-//! reach of scripts.
+//! The numbers under which the interpreter [stores](super::machine::Lua::register) values in Lua's
+//! registry, a table that no script can reach.
 
 /// The real table of globals.
 pub(super) const GLOBALS: u16 = 0;
