@@ -284,7 +284,7 @@ pub fn open(
     hosts: Hosts,
 ) -> io::Result<Listener> {
     let connections = Arc::clone(service.connections(Protocol::Admin));
-    connections.set_max(CONNECTIONS_MAX.min(port_access.descriptors.max()));
+    connections.set_max(CONNECTIONS_MAX.min(port_access.file_descriptors.max()));
     listen(endpoints, port_access, AdminPort::new(service, vitals, hosts), connections)
 }
 
@@ -297,7 +297,7 @@ pub fn open_joining(
     port_access: Arc<PortAccess>,
     port: JoiningPort,
 ) -> io::Result<Listener> {
-    let connections = Connections::new(CONNECTIONS_MAX.min(port_access.descriptors.max()));
+    let connections = Connections::new(CONNECTIONS_MAX.min(port_access.file_descriptors.max()));
     listen(endpoints, port_access, port, connections)
 }
 
@@ -311,7 +311,7 @@ fn listen<P: Port + Send + Sync>(
     let frontend = Frontend {
         protocol: Protocol::Admin,
         connections,
-        protocols: &["http/1.1"],
+        alpn_names: &["http/1.1"],
         // To refuse a probe would tell its sender that the node is ill.
         refuse: Arc::new(|why| if why == ConnectionRefusal::Full { None } else { refuse(why) }),
         serve: Arc::new(move |_| serve(Arc::clone(&port))),

@@ -86,9 +86,9 @@ impl Client {
         client_number(self.address.ip())
     }
 
-    /// The most connections for which its port has descriptors.
-    pub(super) fn descriptors_max(&self) -> u64 {
-        self.port_access.descriptors.max()
+    /// The most connections for which its port has file descriptors.
+    pub(super) fn file_descriptors_max(&self) -> u64 {
+        self.port_access.file_descriptors.max()
     }
 
     /// Who makes the client's changes, for the audit log. As of the last [`Client::access`].

@@ -23,13 +23,21 @@ const FAMILIAR_SLOTS: usize = 32;
 /// Connections of one thread that can lose their slot.
 #[derive(Default)]
 pub(super) struct ConnectionSlots {
-    /// The oldest first, each with the number of its client's address.
-    slots: RefCell<Vec<(u64, Weak<ConnectionSlot>)>>,
+    /// The oldest first.
+    slots: RefCell<Vec<Occupant>>,
     /// Addresses from which a client has shown a certificate.
     familiar: RefCell<BTreeSet<u64>>,
 }
 
-/// The slot of one connection. Dropping it makes room.
+/// A connection that has a slot.
+struct Occupant {
+    /// The [`client_number`] of its client's address.
+    address: u64,
+    slot: Weak<ConnectionSlot>,
+}
+
+/// The place of one connection among the limited number that a thread allows. If all are in use, a
+/// newer connection may take it. Dropping it makes room.
 #[derive(Default)]
 pub struct ConnectionSlot {
     /// Whether the server works on a request. Otherwise it waits for the client.
@@ -53,29 +61,29 @@ impl ConnectionSlots {
     /// Gives a new connection a slot. If there are `max` others, one of them is evicted.
     pub(super) fn take(&self, max: usize, client: IpAddr) -> Rc<ConnectionSlot> {
         let mut slots = self.slots.borrow_mut();
-        slots.retain(|(_, slot)| slot.strong_count() > 0);
+        slots.retain(|occupant| occupant.slot.strong_count() > 0);
         if slots.len() >= max {
             let index = self.choose_evicted(&slots);
-            let (_, evicted) = slots.remove(index);
+            let evicted = slots.remove(index).slot;
             if let Some(evicted) = evicted.upgrade() {
                 evicted.taken.notify_one();
             }
         }
 
         let slot = Rc::new(ConnectionSlot::default());
-        slots.push((client_number(client), Rc::downgrade(&slot)));
+        slots.push(Occupant { address: client_number(client), slot: Rc::downgrade(&slot) });
         slot
     }
 
     /// The index of the connection that loses its slot. Connections that wait for their client go
     /// first, then those from the address with the most connections, then the oldest. So a flood
     /// evicts its own connections, and not that of a distant client with a slow handshake.
-    fn choose_evicted(&self, slots: &[(u64, Weak<ConnectionSlot>)]) -> usize {
+    fn choose_evicted(&self, slots: &[Occupant]) -> usize {
         let familiar = self.familiar.borrow();
-        let mut addresses: Vec<u64> = slots.iter().map(|(address, _)| *address).collect();
+        let mut addresses: Vec<u64> = slots.iter().map(|occupant| occupant.address).collect();
         addresses.sort_unstable();
 
-        let chosen = slots.iter().enumerate().min_by_key(|&(_, (address, slot))| {
+        let chosen = slots.iter().enumerate().min_by_key(|&(_, Occupant { address, slot })| {
             let is_working = slot.upgrade().is_some_and(|slot| slot.is_working.get());
             let connections = addresses.partition_point(|other| other <= address)
                 - addresses.partition_point(|other| other < address);

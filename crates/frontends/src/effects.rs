@@ -59,7 +59,7 @@ pub struct TotalChange {
 }
 
 impl Effects {
-    /// Those of an item that has its outcome.
+    /// The effects of the request with this index, which must have its outcome.
     pub(crate) fn of(requests: &Requests, handle: &Handle, index: usize) -> Self {
         let changes = requests.item(index).changes(handle);
         Self {

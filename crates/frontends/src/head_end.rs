@@ -1,4 +1,5 @@
-//! Finds the end of a request's head in HTTP/1, so that a refusal can wait for it.
+//! Finds the end of a request's head in HTTP/1 (its first line and its headers), so that a refusal
+//! can wait for it.
 //!
 //! Traefik before 3.7.6 drops an answer that comes while it still sends the head, if it may retry.
 //! It then makes up an empty 200, which forward-auth takes for an allowed request.

@@ -10,16 +10,19 @@
 //! | `parse` | bytes to requests |
 //! | `reply` | outcomes to bytes |
 //!
-//! `Handle::render` in `policy` makes the status, headers and body of an answer. Only forward-auth
-//! adds to them, because proxies need that: see `http/api/forward_auth.rs`.
+//! [`Handle::render`](tollkeeper_policy::Handle::render) makes the status, headers and body of an
+//! answer. Only forward-auth adds to them, because proxies need that.
 //!
-//! To add a frontend, read `authorize` in `http/api/forward_auth.rs` and `redis::open`. Then:
+//! To add a frontend, first read two examples: [`redis::open`], and `authorize` in
+//! `crates/frontends/src/http/api/forward_auth.rs`. Paths here begin at the repository's root.
 //!
-//! 0. Add its address to `cli/serve.rs`, `config/raw.rs` and `config/mod.rs`. Also add it to
-//!    `Config::ports` in `config/network.rs`, which makes sure that no port is open to strangers.
-//! 1. Add a [`Protocol`](tollkeeper_platform::metrics::cells::Protocol) for its metrics, and list it in
-//!    `Protocol::ALL`.
-//! 2. Write `open`, which calls `Listener::open`, and call it in `node/ports.rs`. Each thread needs one
+//! 0. Add a flag for its address to `src/cli/serve.rs`, and a setting to `raw.rs` and `mod.rs` in
+//!    `crates/node/src/config/`. `Config::ports`, in `network.rs` of that folder, must list the
+//!    port too, so that the node makes sure that it is not open to strangers.
+//! 1. Add a [`Protocol`](tollkeeper_platform::metrics::cells::Protocol) for its metrics, and list
+//!    it in `Protocol::ALL`.
+//! 2. In a new folder of this crate, write a function `open` that calls [`Listener::open`]. Call it
+//!    in `crates/node/src/ports.rs`. Each thread needs one
 //!    [`SharedDecider`](tollkeeper_service::SharedDecider).
 //! 3. For each read of a socket, make a [`Batch::new`](tollkeeper_service::Batch::new), and ask
 //!    `Client::access` what the client may do.
@@ -29,8 +32,9 @@
 //! 6. For each index, turn its [`outcome`](tollkeeper_service::ItemView::outcome) into a reply.
 //!    [`Batch::render`](tollkeeper_service::Batch::render) gives the policy's status, headers and body.
 //!
-//! `binary` uses `Decider`, `Requests` and `Round` directly, without a `Batch`, because that is
-//! faster.
+//! `binary` uses [`Decider`](tollkeeper_service::Decider),
+//! [`Requests`](tollkeeper_service::Requests) and [`Round`](tollkeeper_service::Round) directly,
+//! without a `Batch`, because that is faster.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 // Fuzz builds include the helpers of unit tests, but use only some of them.
@@ -60,7 +64,7 @@ mod connection_slots;
 
 mod departure;
 
-mod descriptors;
+mod file_descriptors;
 
 mod own_limits;
 
@@ -86,8 +90,8 @@ pub mod fuzzing;
 pub use access::Access;
 pub use client::Client;
 pub use connection_slots::ConnectionSlot;
-pub use descriptors::Descriptors;
 pub use endpoints::Endpoints;
+pub use file_descriptors::FileDescriptors;
 pub use listener::{ConnectionRefusal, Frontend, Listener};
 pub use port_access::PortAccess;
 pub use socket_file::{SocketFile, SocketFileError};

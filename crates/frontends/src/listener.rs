@@ -54,8 +54,8 @@ pub(crate) use lanes::Placement;
 /// The most connections that wait for one thread to take them.
 const QUEUED_CONNECTIONS_MAX: usize = 1024;
 
-/// Pause after an accept that failed because descriptors or memory ran out. The cause will last for
-/// a while, and retrying in a tight loop would only burn the processor.
+/// Pause after an accept that failed because file descriptors or memory ran out. The cause will
+/// last for a while, and retrying in a tight loop would only burn the processor.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 
 /// Why a client is turned away.
@@ -89,9 +89,10 @@ pub struct Frontend {
     /// Its open connections, and the most that it may have.
     pub connections: Arc<Connections>,
     /// The protocols that clients may choose in the handshake of TLS, the best one first.
-    pub protocols: &'static [&'static str],
-    /// The last bytes for a client that is turned away. `None`: it is not. It waits for capacity,
-    /// or may still show a token.
+    pub alpn_names: &'static [&'static str],
+    /// Makes the last bytes for a client that is turned away. It returns `None` if the frontend
+    /// does not turn clients away for that reason: the client then waits for capacity, or may still
+    /// show a token.
     pub refuse: Arc<Refuse>,
     /// Runs once on each thread, and returns what serves that thread's connections. Its argument
     /// becomes true when the frontend shuts down.
@@ -126,14 +127,14 @@ pub struct Listener {
     queues: Arc<[mpsc::Sender<Arrival>]>,
     threads: Vec<JoinHandle<()>>,
     balancer: Balancer,
-    /// Whether connections can move. Otherwise each worker keeps one lane.
+    /// Whether connections can move between workers. Otherwise each worker keeps one [`Lane`].
     follows_load: bool,
     measure_load: Box<dyn FnMut() -> Load + Send + Sync>,
     stop: watch::Sender<bool>,
 }
 
 impl Listener {
-    /// Starts `count` threads for `endpoints`. On shutdown the open connections have `grace` to
+    /// Starts the threads that serve `endpoints`. On shutdown the open connections have `grace` to
     /// end.
     ///
     /// # Errors
@@ -142,15 +143,15 @@ impl Listener {
         frontend: Frontend,
         endpoints: Endpoints,
         port_access: Arc<PortAccess>,
-        count: NonZeroUsize,
+        workers: NonZeroUsize,
         grace: Duration,
     ) -> io::Result<Self> {
         let protocol = frontend.protocol;
         let serve = Arc::clone(&frontend.serve);
-        let entrance = Arc::new(Entrance::new(frontend, port_access, count));
+        let entrance = Arc::new(Entrance::new(frontend, port_access, workers));
         let (stop, stopped) = watch::channel(false);
         let (queues, arrivals): (Vec<_>, Vec<_>) =
-            (0..count.get()).map(|_| mpsc::channel(QUEUED_CONNECTIONS_MAX)).unzip();
+            (0..workers.get()).map(|_| mpsc::channel(QUEUED_CONNECTIONS_MAX)).unzip();
         let queues = Arc::from(queues);
 
         let mut threads = Vec::new();
@@ -170,7 +171,8 @@ impl Listener {
 
         // The HTTP libraries do not give a connection back.
         let follows_load = matches!(protocol, Protocol::Binary | Protocol::Resp);
-        let lanes = (0..count.get()).map(|index| Lane::new(if follows_load { 0 } else { index }));
+        // If connections can move, the first worker begins with all lanes.
+        let lanes = (0..workers.get()).map(|index| Lane::new(if follows_load { 0 } else { index }));
         let balancer = Balancer::new(lanes.collect());
         entrance.connections.set_workers(balancer.in_use().len() as u64);
 
@@ -191,31 +193,33 @@ impl Listener {
     /// Accepts connections until `stop` completes. Then waits for the open ones to end.
     pub async fn serve(mut self, stop: impl Future<Output = ()>) {
         let mut stop = pin!(stop);
-        let mut step = pin!(sleep(STEP));
-        let waits = (self.entrance.refuse)(ConnectionRefusal::Full).is_none();
-        let entering = Arc::new(Semaphore::new(self.entrance.port_access.descriptors.entering));
-        let mut turn = 0;
+        let mut next_balancing = pin!(sleep(STEP));
+        let waits_for_capacity = (self.entrance.refuse)(ConnectionRefusal::Full).is_none();
+        let entering =
+            Arc::new(Semaphore::new(self.entrance.port_access.file_descriptors.entering));
+
+        let mut lane_index = 0;
         loop {
             let accept = async {
-                let descriptor = Arc::clone(&entering).acquire_owned().await;
-                if waits {
+                let file_descriptor = Arc::clone(&entering).acquire_owned().await;
+                if waits_for_capacity {
                     self.entrance.connections.has_capacity().await;
                 }
                 let (socket, peer) = self.endpoints.accept().await?;
-                Ok::<_, io::Error>((socket, peer, descriptor.map_err(io::Error::other)?))
+                Ok::<_, io::Error>((socket, peer, file_descriptor.map_err(io::Error::other)?))
             };
             tokio::select! {
                 accepted = accept => match accepted {
-                    Ok((socket, peer, descriptor)) => {
-                        turn = (turn + 1) % self.queues.len();
-                        self.deal(turn, socket, peer, descriptor).await;
+                    Ok((socket, peer, file_descriptor)) => {
+                        lane_index = (lane_index + 1) % self.balancer.lanes().len();
+                        self.deal(lane_index, socket, peer, file_descriptor).await;
                     }
                     Err(error) => self.pause_after(error).await,
                 },
-                () = &mut step, if self.follows_load && self.balancer.has_choice() => {
+                () = &mut next_balancing, if self.follows_load && self.balancer.has_choice() => {
                     self.balancer.step(&(self.measure_load)());
                     self.entrance.connections.set_workers(self.balancer.in_use().len() as u64);
-                    step.set(sleep(STEP));
+                    next_balancing.set(sleep(STEP));
                 }
                 () = &mut stop => break,
             }
@@ -231,26 +235,39 @@ impl Listener {
         let _ = tokio::task::spawn_blocking(join).await;
     }
 
-    /// Puts a new connection into the lane whose `turn` it is.
+    /// Puts a new connection into a [`Lane`], and sends it to the worker that lets it in.
     async fn deal(
         &self,
-        turn: usize,
+        lane_index: usize,
         socket: OwnedFd,
         peer: Peer,
-        descriptor: OwnedSemaphorePermit,
+        file_descriptor: OwnedSemaphorePermit,
     ) {
-        let lane = Arc::clone(&self.balancer.lanes()[turn]);
-        let access = &self.entrance.port_access;
-        let is_alone =
-            descriptor.semaphore().available_permits() + 1 == access.descriptors.entering;
-        // Handshakes, strangers and bursts use all workers, because each has its part of the slots
-        // for them.
-        let enters_at_once = is_alone && access.tls.is_none() && access.is_open_to(peer);
-        let worker = if enters_at_once { lane.worker() } else { turn };
+        let lane = Arc::clone(&self.balancer.lanes()[lane_index]);
+        let connection = NewConnection { socket, peer, file_descriptor, lane };
+
+        // Each worker has only its fraction of the slots for handshakes and strangers. So
+        // connections that may need a slot for long are spread over all workers, and move to the
+        // worker of their lane later. There are as many workers as lanes, so going through the
+        // lanes in order also goes through the workers.
+        let round_robin_worker = lane_index;
+        let worker = if self.enters_at_once(&connection) {
+            connection.lane.worker()
+        } else {
+            round_robin_worker
+        };
 
         // If the queue is full, this waits, and new connections stay in the system's backlog.
-        let connection = NewConnection { socket, peer, descriptor, lane };
         let _ = self.queues[worker].send(Arrival::New(connection)).await;
+    }
+
+    /// Whether a connection needs neither a handshake nor a token, and is not one of a burst.
+    fn enters_at_once(&self, connection: &NewConnection) -> bool {
+        let access = &self.entrance.port_access;
+        let free_descriptors = connection.file_descriptor.semaphore().available_permits();
+        let entering_connections = access.file_descriptors.entering - free_descriptors;
+
+        entering_connections == 1 && access.tls.is_none() && access.is_open_to(connection.peer)
     }
 
     /// Reports that no connection could be accepted, unless its client has merely left.

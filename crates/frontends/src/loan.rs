@@ -6,7 +6,7 @@ use tollkeeper_service::UnservedCause;
 
 use super::reporter::Reporter;
 
-/// So many bytes of buffers are part of what every connection counts. It borrows the rest.
+/// Every connection may have this many bytes of buffers without borrowing.
 const OWN_BYTES: u64 = 8 << 10;
 
 /// The most that one read takes while there is little to borrow. Then fewer requests wait.
@@ -32,8 +32,8 @@ impl Loan {
         Self { reporter: reporter.clone(), bytes: 0 }
     }
 
-    /// Notes the size of the buffer. `false`: there is no memory for it, so the caller must free
-    /// it. That has been reported then.
+    /// Notes the size of the buffer, and returns whether there is memory for it. If not, this
+    /// reports the shortage, and the caller must free the buffer.
     #[inline]
     pub(super) fn try_resize(&mut self, bytes: usize) -> bool {
         if bytes == self.bytes || self.change(bytes) {
@@ -54,7 +54,8 @@ impl Loan {
         true
     }
 
-    /// Notes the size of something that soon ends by itself.
+    /// Notes a size without refusing it. This is for memory that is soon freed anyway, such as that
+    /// of requests that wait for the cluster.
     #[inline]
     pub(super) fn resize(&mut self, bytes: usize) {
         if bytes != self.bytes {
@@ -71,14 +72,14 @@ impl Loan {
     fn change(&mut self, bytes: usize) -> bool {
         let from = std::mem::replace(&mut self.bytes, bytes) as u64;
         let to = bytes as u64;
-        let Some(caller) = &self.reporter.0 else { return true };
-        let before = caller.buffers.load(Ordering::Relaxed);
+        let Some(account) = &self.reporter.0 else { return true };
+        let before = account.buffer_bytes.load(Ordering::Relaxed);
         let after = before - from + to;
-        caller.buffers.store(after, Ordering::Relaxed);
+        account.buffer_bytes.store(after, Ordering::Relaxed);
 
         let had = before.saturating_sub(OWN_BYTES);
         let needs = after.saturating_sub(OWN_BYTES);
-        had == needs || caller.connections.borrow(had, needs, to)
+        had == needs || account.connections.borrow(had, needs, to)
     }
 }
 

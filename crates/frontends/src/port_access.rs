@@ -7,8 +7,8 @@ use tollkeeper_platform::tls::Tls;
 use tollkeeper_policy::{ANONYMOUS, Principals, Rights};
 
 use super::access::Access;
-use super::descriptors::Descriptors;
 use super::endpoints::Peer;
+use super::file_descriptors::FileDescriptors;
 
 /// Who may connect to a listener, and what for.
 pub struct PortAccess {
@@ -18,7 +18,7 @@ pub struct PortAccess {
     /// trusted ones can reach the address.
     pub is_open: bool,
     /// The file descriptors that its connections may have.
-    pub descriptors: Descriptors,
+    pub file_descriptors: FileDescriptors,
     /// Principals of this listener only, from the files that its settings name.
     pub(super) own: Principals,
     pub(super) everybody: Arc<Access>,
@@ -32,8 +32,8 @@ impl PortAccess {
             Rights::NONE => Arc::default(),
             rights => Arc::new(Access::of_everybody(rights)),
         };
-        let descriptors = Descriptors::default();
-        Self { tls, is_open, descriptors, own, everybody, nobody: Arc::default() }
+        let file_descriptors = FileDescriptors::default();
+        Self { tls, is_open, file_descriptors, own, everybody, nobody: Arc::default() }
     }
 
     /// The files with certificates, and when the first certificate in each expires.

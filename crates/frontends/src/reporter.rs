@@ -1,4 +1,4 @@
-//! Reports that the client of a connection gets no decision.
+//! Tells operators that the client of a connection gets no decision, and the [`UnservedCause`].
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -12,46 +12,52 @@ use super::spoken::{HTTP2_PREFACE, Spoken};
 
 /// Reports for one connection. The default belongs to no port, and reports nothing.
 #[derive(Clone, Default)]
-pub(super) struct Reporter(pub(super) Option<Arc<Caller>>);
+pub(super) struct Reporter(pub(super) Option<Arc<ConnectionAccount>>);
 
 /// What the reporters and loans of one connection share.
-pub(super) struct Caller {
+pub(super) struct ConnectionAccount {
     protocol: Protocol,
     pub(super) connections: Arc<Connections>,
     address: IpAddr,
-    /// Whether it speaks another protocol. All its later errors follow from that, and do not count.
-    is_foreign: AtomicBool,
+    /// Once this is set, later errors are not reported, because they all follow from it.
+    speaks_other_protocol: AtomicBool,
     /// The bytes of all its [`Loan`](crate::loan::Loan)s. One thread at a time touches this.
-    pub(super) buffers: AtomicU64,
+    pub(super) buffer_bytes: AtomicU64,
 }
 
 impl Reporter {
     pub(super) fn new(protocol: Protocol, connections: Arc<Connections>, address: IpAddr) -> Self {
-        let is_foreign = AtomicBool::new(false);
-        let buffers = AtomicU64::new(0);
-        Self(Some(Arc::new(Caller { protocol, connections, address, is_foreign, buffers })))
+        let speaks_other_protocol = AtomicBool::new(false);
+        let buffer_bytes = AtomicU64::new(0);
+        Self(Some(Arc::new(ConnectionAccount {
+            protocol,
+            connections,
+            address,
+            speaks_other_protocol,
+            buffer_bytes,
+        })))
     }
 
     /// Whether connections have little memory left to borrow.
     #[inline]
     pub(super) fn is_short(&self) -> bool {
-        self.0.as_ref().is_some_and(|caller| caller.connections.is_short())
+        self.0.as_ref().is_some_and(|account| account.connections.is_short())
     }
 
     /// Reports a failure. `detail` is a sentence that says what happened.
     #[cold]
     pub(super) fn report(&self, cause: UnservedCause, detail: &dyn Display) {
-        if let Some(caller) = &self.0
-            && !caller.is_foreign.load(Ordering::Relaxed)
+        if let Some(account) = &self.0
+            && !account.speaks_other_protocol.load(Ordering::Relaxed)
         {
-            caller.connections.unserved.note(cause, Some(caller.address), detail);
+            account.connections.unserved.note(cause, Some(account.address), detail);
         }
     }
 
     /// Reports a request that was answered with an error, unless an operator has sent it to the
     /// admin port.
     pub(super) fn report_request(&self, cause: UnservedCause, detail: &dyn Display) {
-        if self.0.as_ref().is_some_and(|caller| caller.protocol != Protocol::Admin) {
+        if self.0.as_ref().is_some_and(|account| account.protocol != Protocol::Admin) {
             self.report(cause, detail);
         }
     }
@@ -59,8 +65,8 @@ impl Reporter {
     /// Reports the client if its first bytes are those of a protocol that the port does not speak.
     #[cold]
     pub(super) fn check_greeting(&self, first: &[u8]) {
-        let Some(caller) = self.0.as_ref().filter(|_| !first.is_empty()) else { return };
-        let name = match (Spoken::of(first), caller.protocol) {
+        let Some(account) = self.0.as_ref().filter(|_| !first.is_empty()) else { return };
+        let name = match (Spoken::of(first), account.protocol) {
             (Spoken::Binary, Protocol::Binary)
             | (Spoken::Redis, Protocol::Resp)
             | (Spoken::Http1, Protocol::Http | Protocol::Admin)
@@ -83,6 +89,6 @@ impl Reporter {
             _ => UnservedCause::WrongProtocol,
         };
         self.report(cause, &format_args!("a client speaks {name}"));
-        caller.is_foreign.store(true, Ordering::Relaxed);
+        account.speaks_other_protocol.store(true, Ordering::Relaxed);
     }
 }

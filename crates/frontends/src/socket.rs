@@ -35,7 +35,7 @@ const LINGER_BYTES_MAX: usize = 64 << 20;
 const HEAD_REFUSAL: &[u8] = b"HTTP/1.1 431";
 
 /// The most that the library keeps of the buffer in which it has read a long head of HTTP/1.
-const KEPT_BYTES_MAX: usize = 256 << 10;
+const LIBRARY_BUFFER_BYTES_MAX: usize = 256 << 10;
 
 /// A buffer up to this size is never refused once it has a whole head of HTTP/1. Otherwise the
 /// library would drop the connection, and not tell the client that its body finds no memory.
@@ -58,14 +58,14 @@ pub(super) struct Socket<S> {
     /// Whether the client's first bytes have arrived.
     is_greeted: bool,
     /// Scans what the server sends. `None`: the client does not speak HTTP/2.
-    sent: Option<FrameScanner>,
+    sent_frames: Option<FrameScanner>,
     linger: Option<Linger>,
     /// Scans what a client of HTTP/1 has sent since the last answer.
     head_end: HeadEnd,
     /// What has arrived since the server last sent anything. The library may still have all of it.
-    unanswered: usize,
-    /// What it keeps of earlier requests.
-    kept: usize,
+    unanswered_bytes: usize,
+    /// The size of the read buffer that the library still has from earlier requests of HTTP/1.
+    library_buffer_bytes: usize,
     loan: Loan,
 }
 
@@ -123,19 +123,19 @@ impl Linger {
 impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
     /// Wraps `stream`. A write fails if the client takes no byte for `stall_max`.
     pub(super) fn new(stream: Stream, reporter: Reporter, stall_max: Duration, on_read: S) -> Self {
-        let sent = Some(FrameScanner::of_server());
+        let sent_frames = Some(FrameScanner::of_server());
         Self {
             stream,
             on_read,
             put_back: Vec::new(),
             stall_max,
             stall: None,
-            unanswered: 0,
-            kept: 0,
+            unanswered_bytes: 0,
+            library_buffer_bytes: 0,
             loan: Loan::new(&reporter),
             reporter,
             is_greeted: false,
-            sent,
+            sent_frames,
             linger: None,
             head_end: HeadEnd::default(),
         }
@@ -163,16 +163,21 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
         self.put_back = later.to_vec();
     }
 
+    /// Whether the first bytes have shown that the client does not speak HTTP/2.
+    fn is_http1(&self) -> bool {
+        self.sent_frames.is_none()
+    }
+
     fn note_received(&mut self, bytes: &[u8]) {
         if !self.is_greeted && !bytes.is_empty() {
             self.is_greeted = true;
             self.reporter.check_greeting(bytes);
             let is_http2 = bytes.iter().zip(HTTP2_PREFACE).all(|(found, wanted)| found == wanted);
             if !is_http2 {
-                self.sent = None;
+                self.sent_frames = None;
             }
         }
-        if self.sent.is_none() {
+        if self.is_http1() {
             self.head_end.scan(bytes);
         }
         (self.on_read)(bytes);
@@ -193,15 +198,16 @@ impl<S: FnMut(&[u8]) + Unpin> Socket<S> {
     }
 
     fn note_sent(&mut self, bytes: &[u8]) {
-        let answered = std::mem::take(&mut self.unanswered);
-        if self.sent.is_none() {
+        let answered = std::mem::take(&mut self.unanswered_bytes);
+        if self.is_http1() {
             self.head_end.note_answer();
-            self.kept = self.kept.max(answered).min(KEPT_BYTES_MAX);
+            self.library_buffer_bytes =
+                self.library_buffer_bytes.max(answered).min(LIBRARY_BUFFER_BYTES_MAX);
         }
-        self.loan.resize(self.kept);
+        self.loan.resize(self.library_buffer_bytes);
 
-        let Some(sent) = &mut self.sent else { return };
-        sent.scan(bytes, |_, code| {
+        let Some(sent_frames) = &mut self.sent_frames else { return };
+        sent_frames.scan(bytes, |_, code| {
             let detail = match code {
                 NO_ERROR | CANCEL => return,
                 REFUSED_STREAM => "a stream was refused: its connection has too many at a time",
@@ -244,9 +250,10 @@ impl<S: FnMut(&[u8]) + Unpin> AsyncRead for Socket<S> {
         let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
         if let Poll::Ready(Ok(())) = polled {
             self.note_received(&buffer.filled()[before..]);
-            self.unanswered += buffer.filled().len() - before;
+            self.unanswered_bytes += buffer.filled().len() - before;
             // A buffer that grows has capacity for up to twice as much.
-            let bytes = self.kept.max(self.unanswered + self.unanswered / 2);
+            let bytes =
+                self.library_buffer_bytes.max(self.unanswered_bytes + self.unanswered_bytes / 2);
             if bytes <= FIRST_READ_BYTES_MAX && self.head_end.has_arrived() {
                 self.loan.resize(bytes);
             } else if !self.loan.try_resize(bytes) {

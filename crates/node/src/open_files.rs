@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::Semaphore;
 use tollkeeper_disk::log::SEGMENT_BYTES;
-use tollkeeper_frontends::Descriptors;
+use tollkeeper_frontends::FileDescriptors;
 use tollkeeper_platform::logging;
 
 use crate::config::{Config, LOG_BYTES_MAX};
@@ -35,7 +35,7 @@ const CONNECTIONS_MIN: usize = 4;
 
 /// The descriptors of all ports.
 pub(super) struct OpenFiles {
-    ports: Vec<(&'static str, Descriptors)>,
+    ports: Vec<(&'static str, FileDescriptors)>,
     /// The most connections to each port for clients: the setting, or fewer.
     pub(super) connections_max: u64,
 }
@@ -88,14 +88,14 @@ impl OpenFiles {
         let common = Arc::new(Semaphore::new(common));
         let none = Arc::new(Semaphore::new(0));
         let ports = config.ports().map(|port| match port.name {
-            "admin" => (port.name, Descriptors::new(admin_entering, admin, &none)),
-            _ => (port.name, Descriptors::new(entering, own, &common)),
+            "admin" => (port.name, FileDescriptors::new(admin_entering, admin, &none)),
+            _ => (port.name, FileDescriptors::new(entering, own, &common)),
         });
         Self { ports: ports.collect(), connections_max }
     }
 
     /// The descriptors of a port.
-    pub(super) fn of_port(&self, name: &str) -> Descriptors {
+    pub(super) fn of_port(&self, name: &str) -> FileDescriptors {
         let found = self.ports.iter().find(|(port, _)| *port == name);
         found.map(|(_, descriptors)| descriptors.clone()).unwrap_or_default()
     }

@@ -46,7 +46,7 @@ impl Setup<'_> {
         };
 
         let mut port_access = PortAccess::new(self.tls.clone(), is_open, rights, own);
-        port_access.descriptors = self.open_files.of_port(port);
+        port_access.file_descriptors = self.open_files.of_port(port);
         Ok(Arc::new(port_access))
     }
 }

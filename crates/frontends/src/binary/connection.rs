@@ -1,5 +1,6 @@
-//! The loop on one socket. It passes the bytes that it reads to a `Session`, writes the replies,
-//! and closes the connection when a deadline passes. It knows no rule of rate limiting.
+//! The loop on one socket. It passes the bytes that it reads to a
+//! [`Session`](super::session::Session), writes the replies, and closes the connection when a
+//! deadline passes. It knows no rule of rate limiting.
 //!
 //! | frames of one read | are answered by |
 //! | --- | --- |
@@ -47,7 +48,8 @@ const UNREAD_BYTES_KEPT: usize = 4096;
 /// The most reads of one connection that wait for the cluster.
 const WAITING_MAX: usize = 32;
 
-/// After a shorter wait for the cluster, nobody looks for deadlines that have passed.
+/// Only after a wait for the cluster of at least this long does the connection look for checks that
+/// were answered after their deadlines.
 const LONG_WAIT: Nanos = Nanos::from_millis(5);
 
 /// All that a connection knows while it owes no reply. It takes that along to another worker.
@@ -97,10 +99,10 @@ pub(super) struct Connection {
     /// Reads that wait for the cluster, the oldest first. Unless the last one may be overtaken, the
     /// connection reads nothing more, so its requests are performed in the order in which they were
     /// sent.
-    waiting: Vec<Waiting>,
+    waiting: Vec<WaitingRead>,
     /// The disk write that must succeed before `unsent` is sent.
     pending_save: Option<PendingSave>,
-    /// After a token, the time until `unsent` is sent.
+    /// Delays `unsent` after the client has shown a token, so that guessing tokens is slow.
     pause: Option<Pin<Box<Sleep>>>,
     /// Whether the connection closes once `unsent` is sent.
     closes: bool,
@@ -114,7 +116,7 @@ pub(super) struct Connection {
 }
 
 /// The frames of one read, while the cluster decides them.
-struct Waiting {
+struct WaitingRead {
     queue: ReplyQueue,
     round: Round,
     progress: Progress,
@@ -124,11 +126,11 @@ struct Waiting {
     since: u64,
 }
 
-impl Waiting {
+impl WaitingRead {
     /// Whether the log has decided the read. If it is submitted, the task is woken once it has.
     #[inline]
     fn poll_decided(&mut self, context: &mut Context<'_>) -> bool {
-        self.order != Order::Behind
+        self.order != Order::Deferred
             && self.round.poll_log(&mut self.queue.requests, context).is_ready()
     }
 }
@@ -137,11 +139,11 @@ impl Waiting {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Order {
     /// Later reads go on beside it.
-    Any,
+    Concurrent,
     /// Later reads wait for it.
-    Kept,
-    /// The same, and it is not submitted until the earlier ones are answered.
-    Behind,
+    Blocking,
+    /// Later reads wait for it, and it is not submitted until the earlier ones are answered.
+    Deferred,
 }
 
 impl Connection {
@@ -220,12 +222,12 @@ impl Connection {
     /// Fails if the connection has no memory for the start of a long frame, or for replies that the
     /// client does not read.
     fn count_memory(&mut self) -> io::Result<()> {
-        let is_whole = self.has_unread_frames || !self.waiting.is_empty();
-        let whole_bytes = if is_whole { self.unread.capacity() } else { 0 };
+        let has_whole_frames = self.has_unread_frames || !self.waiting.is_empty();
+        let whole_bytes = if has_whole_frames { self.unread.capacity() } else { 0 };
         let waiting_bytes: usize = self.waiting.iter().map(|read| read.progress.consumed).sum();
         self.request_loan.resize(whole_bytes + waiting_bytes * WAITING_BYTES_PER_BYTE);
 
-        let begun_bytes = if is_whole { 0 } else { self.unread.len() };
+        let begun_bytes = if has_whole_frames { 0 } else { self.unread.len() };
         if self.buffer_loan.try_resize_if_long(begun_bytes + self.unsent.capacity()) {
             return Ok(());
         }
@@ -359,15 +361,15 @@ impl Connection {
             return Poll::Ready(self.send_goaway(state));
         }
 
-        let kept = self.unread.len();
-        state.input[..kept].copy_from_slice(&self.unread);
-        let mut arrived = kept;
+        let unread_bytes = self.unread.len();
+        state.input[..unread_bytes].copy_from_slice(&self.unread);
+        let mut arrived = unread_bytes;
         if !self.has_unread_frames {
-            let headroom = self.buffer_loan.read_max(state.input.len() - kept);
-            let mut buffer = ReadBuf::new(&mut state.input[kept..][..headroom]);
+            let headroom = self.buffer_loan.read_max(state.input.len() - unread_bytes);
+            let mut buffer = ReadBuf::new(&mut state.input[unread_bytes..][..headroom]);
             ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer))?;
             arrived += buffer.filled().len();
-            if arrived == kept {
+            if arrived == unread_bytes {
                 self.is_busy = false;
                 self.closes = true;
                 return Poll::Ready(Ok(()));
@@ -390,9 +392,9 @@ impl Connection {
             let service = &workspace.decider.service;
             let requests = &mut workspace.queue.requests;
             let order = self.order_of(requests.may_overtake(service.state()), &progress);
-            if order == Order::Behind || round.submit(service, requests, &mut stamp) {
+            if order == Order::Deferred || round.submit(service, requests, &mut stamp) {
                 self.is_busy = false;
-                if order == Order::Any {
+                if order == Order::Concurrent {
                     self.session.write_early_replies(
                         workspace,
                         &mut round,
@@ -404,7 +406,7 @@ impl Connection {
                 self.waiting.reserve_exact(1);
                 let queue = workspace.take_queue();
                 let since = SystemClock::raw();
-                self.waiting.push(Waiting { queue, round, progress, order, since });
+                self.waiting.push(WaitingRead { queue, round, progress, order, since });
                 return Poll::Ready(self.send(&state.out));
             }
 
@@ -446,18 +448,18 @@ impl Connection {
             && !self.session.has_pause()
             && !self.deadline.is_lingering()
         {
-            Order::Any
+            Order::Concurrent
         } else if self.waiting.is_empty() {
-            Order::Kept
+            Order::Blocking
         } else {
-            Order::Behind
+            Order::Deferred
         }
     }
 
     /// Whether the next read may go on beside those that wait.
     fn may_read_on(&self) -> bool {
         let frames = self.waiting.iter().map(|read| read.progress.frames.max(1));
-        self.waiting.last().is_some_and(|last| last.order == Order::Any)
+        self.waiting.last().is_some_and(|last| last.order == Order::Concurrent)
             && self.waiting.len() < WAITING_MAX
             && frames.sum::<usize>() < IN_FLIGHT_MAX
             // GOAWAY comes after the replies, because the connection closes soon after it.
@@ -469,9 +471,9 @@ impl Connection {
         let state = Rc::clone(&self.state);
         let state = &mut *state.borrow_mut();
         if let [only] = &mut self.waiting[..]
-            && only.order == Order::Behind
+            && only.order == Order::Deferred
         {
-            only.order = Order::Kept;
+            only.order = Order::Blocking;
             let service = &state.workspace.decider.service;
             only.round.submit(service, &mut only.queue.requests, &mut state.clock.stamp());
         }
@@ -480,7 +482,7 @@ impl Connection {
         else {
             return Poll::Pending;
         };
-        let Waiting { queue, round, progress, order, since } = self.waiting.remove(decided);
+        let WaitingRead { queue, round, progress, order, since } = self.waiting.remove(decided);
         if self.waiting.is_empty() {
             self.waiting = Vec::new();
         }
@@ -495,7 +497,7 @@ impl Connection {
             &mut stamp,
             &mut state.out,
         );
-        if order != Order::Any {
+        if order != Order::Concurrent {
             self.finish_read(&progress, false, stamp.now().time);
         }
         let sent = self.send(&state.out);

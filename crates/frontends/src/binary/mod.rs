@@ -56,7 +56,7 @@ pub fn open(
     let frontend = Frontend {
         protocol: Protocol::Binary,
         connections: Arc::clone(service.connections(Protocol::Binary)),
-        protocols: &[],
+        alpn_names: &[],
         refuse: refuse_unless_token_may_follow(&port_access, service, refuse),
         serve: Arc::new({
             let service = Arc::clone(service);

@@ -50,7 +50,7 @@ use crate::loan::Loan;
 use crate::reporter::Reporter;
 
 use error::encode_error;
-use plain::UsableHandle;
+use plain::{ParsedChecks, UsableHandle};
 
 pub use queue::ReplyQueue;
 
@@ -171,12 +171,13 @@ struct Context<'w, F> {
     arrived_at: Option<Timestamp>,
     rendered: &'w mut Rendered,
     numbers: &'w mut Vec<LimitNumbers>,
-    /// Whether no check may be direct: in a cluster, and while write-offs of a restored cluster
-    /// count.
+    /// Whether every check is stored as a request, and none is a
+    /// [`DirectCheck`](tollkeeper_service::DirectCheck). That is so in a cluster, and while
+    /// write-offs of a restored cluster count.
     stores_requests: bool,
     /// The bytes of the read. Empty once a cluster has decided its requests.
     input: &'w [u8],
-    /// The handle of the last plain check.
+    /// The handle of the last [`plain`] check.
     last_handle: Option<UsableHandle<'w>>,
 }
 
@@ -223,7 +224,7 @@ impl Session {
         }
     }
 
-    /// An empty buffer of the client's connection.
+    /// A [`Loan`] for a new buffer of the client's connection.
     pub(super) fn loan(&self) -> Loan {
         Loan::new(&self.client.reporter)
     }
@@ -358,7 +359,8 @@ impl Session {
                 }
                 let access = self.client.last_access();
                 let rest = &input[progress.consumed..];
-                let (frames, bytes) = context.parse_plain_checks(access, queue, rest, frames_max);
+                let ParsedChecks { frames, bytes } =
+                    context.parse_plain_checks(access, queue, rest, frames_max);
                 progress.consumed += bytes;
                 progress.frames += frames;
                 progress.replies += frames;

@@ -32,17 +32,25 @@ const PAYLOAD_BYTES_MAX: usize = 16_384;
 /// The number of `:authority` in HPACK's static table.
 const AUTHORITY_INDEX: usize = 1;
 
-/// HPACK's Huffman codes of up to 13 bits, which cover all of visible ASCII but ``<\^`{}``. For
-/// each length: its bits, its last code, and the code of a character that a host name may have.
-const CODES: [(usize, u16, Option<u16>); 8] = [
-    (5, 0x09, Some(0x00)),      // 0
-    (6, 0x2D, Some(0x16)),      // -
-    (7, 0x7B, Some(0x5D)),      // B
-    (8, 0xFD, Some(0xFC)),      // X
-    (10, 0x3FC, Some(0x3F8)),   // !
-    (11, 0x7FC, Some(0x7FB)),   // +
-    (12, 0xFFB, None),          // Only # and > have 12 bits.
-    (13, 0x1FFD, Some(0x1FF9)), // $
+/// The Huffman codes of one length.
+struct CodeLength {
+    bits: usize,
+    /// The highest code of this length.
+    last: u16,
+    /// The code of a character that a host name may have, if there is one of this length.
+    harmless: Option<u16>,
+}
+
+/// HPACK's Huffman codes of up to 13 bits, which cover all of visible ASCII but ``<\^`{}``.
+const CODES: [CodeLength; 8] = [
+    CodeLength { bits: 5, last: 0x09, harmless: Some(0x00) }, // 0
+    CodeLength { bits: 6, last: 0x2D, harmless: Some(0x16) }, // -
+    CodeLength { bits: 7, last: 0x7B, harmless: Some(0x5D) }, // B
+    CodeLength { bits: 8, last: 0xFD, harmless: Some(0xFC) }, // X
+    CodeLength { bits: 10, last: 0x3FC, harmless: Some(0x3F8) }, // !
+    CodeLength { bits: 11, last: 0x7FC, harmless: Some(0x7FB) }, // +
+    CodeLength { bits: 12, last: 0xFFB, harmless: None },     // Only # and > have 12 bits.
+    CodeLength { bits: 13, last: 0x1FFD, harmless: Some(0x1FF9) }, // $
 ];
 
 /// A connection in which every `:authority` is valid.
@@ -50,8 +58,8 @@ pub(super) struct AnyAuthority<T> {
     inner: T,
     /// Bytes to pass on before the next frame begins.
     skip: usize,
-    /// Bytes that were read and not passed on. Only a whole frame with headers is, so this has at
-    /// most one such frame and one read. Nearly always it is empty.
+    /// Bytes that were read and not passed on. A frame with headers is passed on only when it is
+    /// whole, so this has at most one such frame and one read. Nearly always it is empty.
     buffered: Vec<u8>,
     /// How many of them may be passed on.
     finished: usize,
@@ -231,9 +239,10 @@ fn overwrite_codes(value: &mut [u8]) {
         let bit = |at: usize| value.get(at / 8).map(|byte| u16::from(byte >> (7 - at % 8) & 1));
         let code = |bits: usize| (at..at + bits).try_fold(0, |code, at| Some(code << 1 | bit(at)?));
         // The code is canonical: a longer one begins with bits above all shorter ones.
-        let found =
-            CODES.iter().find(|(bits, last, _)| code(*bits).is_some_and(|prefix| prefix <= *last));
-        let Some(&(bits, _, Some(harmless))) = found else { return };
+        let found = CODES.iter().find(|CodeLength { bits, last, .. }| {
+            code(*bits).is_some_and(|prefix| prefix <= *last)
+        });
+        let Some(&CodeLength { bits, harmless: Some(harmless), .. }) = found else { return };
 
         for shift in (0..bits).rev() {
             let mask = 0x80 >> (at % 8);

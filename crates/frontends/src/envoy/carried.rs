@@ -5,6 +5,9 @@ use std::borrow::Cow;
 
 use tollkeeper_policy::{Handle, Origin, Request};
 
+/// The slots of an API begin with the method and the path.
+const PATH_SLOT: usize = 1;
+
 type Values<'a> = Vec<Option<Cow<'a, [u8]>>>;
 
 /// Completes the values of a descriptor, one for each slot, from its entries.
@@ -25,7 +28,7 @@ pub(super) fn values<'a>(
         *value = (!found.is_empty()).then(|| found.join(separator).into());
     }
 
-    let has_query = matches!(values.get(1), Some(Some(path)) if path.contains(&b'?'));
+    let has_query = matches!(values.get(PATH_SLOT), Some(Some(path)) if path.contains(&b'?'));
     for (slot, value) in values.iter_mut().enumerate() {
         let Some(origin) = handle.slots().origin(slot) else { continue };
         let is_sent = entries.iter().any(|(key, _)| origin.carrier() == Some(&**key));

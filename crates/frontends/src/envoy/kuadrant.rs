@@ -33,8 +33,8 @@ pub(super) const SERVICE: &str = "/kuadrant.service.ratelimit.v1.RateLimitServic
 /// The names of its methods.
 pub(super) const METHODS: [&str; 4] = ["CheckRateLimit", "Report", "Reserve", "Commit"];
 
-/// Who calls, and how long it waits.
-pub(super) struct Caller<'a> {
+/// One call of the service: who makes it, and how long it waits for the answer.
+pub(super) struct KuadrantCall<'a> {
     pub(super) decider: &'a Arc<SharedDecider>,
     pub(super) access: &'a Access,
     pub(super) from: IpAddr,
@@ -49,7 +49,7 @@ struct RequestWithCost<'a> {
     amount: u64,
 }
 
-impl Caller<'_> {
+impl KuadrantCall<'_> {
     /// Answers a call of one of the [`METHODS`] with a framed message.
     pub(super) async fn answer(&self, method: &str, body: &Bytes) -> Result<Vec<u8>, CallError> {
         let message = body.slice_ref(unframe(body)?);
@@ -72,32 +72,32 @@ impl Caller<'_> {
         })
     }
 
-    async fn peek(&self, usage: RequestWithCost<'_>) -> Result<RateLimitResponse, CallError> {
-        let decided = self.decide(usage, Rights::PEEK, |batch, handle, part| {
+    async fn peek(&self, request: RequestWithCost<'_>) -> Result<RateLimitResponse, CallError> {
+        let decided = self.decide(request, Rights::PEEK, |batch, handle, part| {
             batch.check(handle, &part.request, Intent::Peek)
         });
         let (batch, index) = decided.await?;
-        response(&batch, usage, OutcomeIndex::Part { check: index, part: 0 })
+        response(&batch, request, OutcomeIndex::Part { check: index, part: 0 })
     }
 
-    async fn report(&self, usage: RequestWithCost<'_>) -> Result<RateLimitResponse, CallError> {
-        let decided = self.decide(usage, Rights::ADJUST, |batch, handle, part| {
+    async fn report(&self, request: RequestWithCost<'_>) -> Result<RateLimitResponse, CallError> {
+        let decided = self.decide(request, Rights::ADJUST, |batch, handle, part| {
             batch.set_author(Author { who: Arc::clone(&self.access.name), from: self.from });
-            batch.amend(handle, part, None, Amend::Add(usage.amount), None)
+            batch.amend(handle, part, None, Amend::Add(request.amount), None)
         });
         let (batch, index) = decided.await?;
-        response(&batch, usage, OutcomeIndex::Request(index))
+        response(&batch, request, OutcomeIndex::Request(index))
     }
 
     async fn reserve(&self, message: &ReserveRequest) -> Result<ReserveResponse, CallError> {
         let ReserveRequest { domain, descriptors, amount, ttl } = message;
         // At least one unit must be left, as for `CheckRateLimit`.
-        let usage = RequestWithCost { domain, descriptors, amount: (*amount).max(1) };
+        let request = RequestWithCost { domain, descriptors, amount: (*amount).max(1) };
         // A lease that is out of range is clamped, because an error would let the request pass.
         let secs = ttl.map(|ttl| u64::try_from(ttl.seconds).unwrap_or(0));
         let lease = secs.map(|secs| Nanos::from_secs(secs.clamp(1, LIFE_MAX.as_secs_ceil())));
 
-        let decided = self.decide(usage, Rights::CHECK, |batch, handle, part| {
+        let decided = self.decide(request, Rights::CHECK, |batch, handle, part| {
             let index = batch.reserve(handle, &part.request, &[], lease, None);
             if let Some(late_at) = self.late_at {
                 batch.item_mut(index).set_deadline(late_at);
@@ -107,7 +107,7 @@ impl Caller<'_> {
         let (batch, index) = decided.await?;
 
         let code =
-            response(&batch, usage, OutcomeIndex::Part { check: index, part: 0 })?.overall_code;
+            response(&batch, request, OutcomeIndex::Part { check: index, part: 0 })?.overall_code;
         let reservation_id = batch.item(index).receipt().map(|receipt| receipt.id.to_string());
         Ok(ReserveResponse { code, reservation_id })
     }
@@ -115,13 +115,14 @@ impl Caller<'_> {
     /// Settles a reservation. If there is none, the amount is charged as by `Report`.
     async fn commit(&self, message: &CommitRequest) -> Result<CommitResponse, CallError> {
         let CommitRequest { domain, descriptors, reservation_id, actual_amount } = message;
-        let usage = RequestWithCost { domain, descriptors, amount: UNITS_MAX.min(*actual_amount) };
+        let request =
+            RequestWithCost { domain, descriptors, amount: UNITS_MAX.min(*actual_amount) };
         let state = match ReservationId::parse(reservation_id.as_bytes()) {
-            Some(id) => self.settle(id, usage).await?,
+            Some(id) => self.settle(id, request).await?,
             None => ReservationState::Unknown,
         };
         if state == ReservationState::Unknown {
-            self.report(usage).await?;
+            self.report(request).await?;
         }
         Ok(CommitResponse { reservation_released: Some(state == ReservationState::Closed) })
     }
@@ -129,12 +130,12 @@ impl Caller<'_> {
     async fn settle(
         &self,
         id: ReservationId,
-        usage: RequestWithCost<'_>,
+        request: RequestWithCost<'_>,
     ) -> Result<ReservationState, CallError> {
         let meter = Meter::named(REQUESTS.as_bytes());
-        let step = Step::Settle { id, amounts: vec![Amount::exactly(meter, usage.amount)] };
+        let step = Step::Settle { id, amounts: vec![Amount::exactly(meter, request.amount)] };
         let decided =
-            self.decide(usage, Rights::CHECK, |batch, _, _| self.access.follow_up(batch, step));
+            self.decide(request, Rights::CHECK, |batch, _, _| self.access.follow_up(batch, step));
         let (batch, index) = decided.await?;
 
         match batch.item(index).outcome() {
@@ -152,19 +153,20 @@ impl Caller<'_> {
     /// Parses a request, checks the caller's right, and decides the item that `add` makes of it.
     async fn decide(
         &self,
-        usage: RequestWithCost<'_>,
+        request: RequestWithCost<'_>,
         right: Rights,
         add: impl FnOnce(&mut Batch, &Handle, &RequestPart<'_>) -> usize,
     ) -> Result<(Batch, usize), CallError> {
         let mut batch = Batch::new(self.decider);
         let loaded = Arc::clone(batch.loaded());
-        let handle = parse::handle(usage.domain, &loaded.policy)?;
+        let handle = parse::handle(request.domain, &loaded.policy)?;
         let allowed = self.access.check(right, handle);
         allowed.map_err(|error| CallError::new(Code::PermissionDenied, error.to_string()))?;
 
         let context = parse::context(self.decider, &loaded);
-        let descriptor = parse::first_descriptor(usage.descriptors, usage.amount, handle, &context)
-            .map_err(|error| CallError::invalid(format!("descriptors[0]: {error}")))?;
+        let descriptor =
+            parse::first_descriptor(request.descriptors, request.amount, handle, &context)
+                .map_err(|error| CallError::invalid(format!("descriptors[0]: {error}")))?;
 
         let index = add(&mut batch, handle, &descriptor.part(&descriptor.values()));
         if let Some(late_at) = self.late_at.filter(|_| batch.item(index).has_fallback()) {
@@ -177,9 +179,9 @@ impl Caller<'_> {
 
 fn response(
     batch: &Batch,
-    usage: RequestWithCost<'_>,
+    request: RequestWithCost<'_>,
     outcome: OutcomeIndex,
 ) -> Result<RateLimitResponse, CallError> {
-    let handle = parse::handle(usage.domain, &batch.loaded().policy)?;
+    let handle = parse::handle(request.domain, &batch.loaded().policy)?;
     Ok(reply::write(batch, handle, &[outcome], &mut None)?.0)
 }

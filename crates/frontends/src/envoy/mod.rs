@@ -158,7 +158,7 @@ pub fn open(
     let frontend = Frontend {
         protocol: Protocol::Envoy,
         connections,
-        protocols: &["h2"],
+        alpn_names: &["h2"],
         refuse: Arc::new(refuse),
         serve: Arc::new(serve),
     };

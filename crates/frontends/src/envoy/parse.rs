@@ -1,4 +1,4 @@
-//! A decoded message to requests of the policy. No I/O.
+//! Turns a decoded message into requests of the policy. No I/O.
 //!
 //! The domain is an API, and each descriptor is one request. Its entries are attributes, except for
 //! these:
@@ -15,8 +15,8 @@
 //!
 //! In an API with plain keys, all entries are attributes.
 //!
-//! Proxies let a request pass if its call fails. So what is wrong in one descriptor is a *flaw*,
-//! and no error: it is left out, and the rest of the call is decided.
+//! Proxies let a request pass if its call fails. So a [`Flaw`] in one descriptor does not fail the
+//! call: what is wrong is left out, and the rest is decided.
 
 use std::borrow::Cow;
 use std::num::IntErrorKind;
@@ -51,8 +51,9 @@ pub(super) struct ParsedCall<'a> {
     pub(super) handle: &'a Handle,
     /// One for each descriptor, up to the last that counts. `None` if it is left out.
     pub(super) descriptors: Vec<Option<Descriptor<'a>>>,
-    /// The first thing that is wrong with a descriptor.
-    pub(super) flaw: Option<String>,
+    /// Describes the first problem that did not fail the call, such as a [`Flaw`] or a missing
+    /// right. The reply has it in its metadata, as `error`.
+    pub(super) warning: Option<String>,
 }
 
 impl ParsedCall<'_> {
@@ -90,7 +91,8 @@ pub(super) enum Flaw {
     HitsWithoutMeter { hits: u64, known: String },
 }
 
-/// A parsed descriptor.
+/// A parsed descriptor. That is Envoy's word for a list of keys and values that describes one
+/// request, such as `method=GET, user=alice`.
 #[derive(Debug, PartialEq)]
 pub(super) struct Descriptor<'a> {
     pub(super) action: DescriptorAction,
@@ -157,21 +159,23 @@ pub(super) fn call<'a>(
     let handle = handle(&message.domain, policy)?;
     let found = message.descriptors.len();
     let counted = if handle.envoy.counts_only_first_descriptor() { found.min(1) } else { found };
-    let mut flaw = (!(1..=DESCRIPTORS_MAX).contains(&counted))
+    let mut warning = (!(1..=DESCRIPTORS_MAX).contains(&counted))
         .then(|| format!("a call must have 1 to {DESCRIPTORS_MAX} descriptors, but has {found}"));
 
     let read = &message.descriptors[..counted.min(DESCRIPTORS_MAX)];
     let mut descriptors = Vec::with_capacity(read.len());
     for (index, descriptor) in read.iter().enumerate() {
         let hits = stated_cost(message, descriptor);
-        let mut own = None;
-        descriptors.push(parse_descriptor(descriptor, hits, handle, context, &mut own));
-        flaw = flaw.or_else(|| own.map(|own| format!("descriptors[{index}]: {own}")));
+        let mut flaw = None;
+        descriptors.push(parse_descriptor(descriptor, hits, handle, context, &mut flaw));
+        warning = warning.or_else(|| flaw.map(|flaw| format!("descriptors[{index}]: {flaw}")));
     }
 
-    match flaw {
-        Some(flaw) if descriptors.iter().all(Option::is_none) => Err(CallError::invalid(flaw)),
-        flaw => Ok(ParsedCall { handle, descriptors, flaw }),
+    match warning {
+        Some(warning) if descriptors.iter().all(Option::is_none) => {
+            Err(CallError::invalid(warning))
+        }
+        warning => Ok(ParsedCall { handle, descriptors, warning }),
     }
 }
 
@@ -271,12 +275,12 @@ fn parse_descriptor<'a>(
     if limits.as_ref().is_some_and(Vec::is_empty) {
         return None;
     }
-    let rate = descriptor.limit.and_then(|limit| or_flaw(stated_rate(limit), flaw));
+    let rate = descriptor.limit.and_then(|limit| ok_or_note(stated_rate(limit), flaw));
 
     // No quota is larger, so a check with this cost is denied like one with more.
     let hits = hits.map(|hits| hits.min(UNITS_MAX));
     let units = hits.unwrap_or(1);
-    let permit = or_flaw(special.permit(), flaw)?;
+    let permit = ok_or_note(special.permit(), flaw)?;
     let settles = special.value(SETTLE).is_some();
     let action = match (permit, settles, descriptor.is_negative_hits) {
         (Some(permit), ..) => DescriptorAction::Release(permit),
@@ -305,8 +309,8 @@ fn parse_descriptor<'a>(
     Some(descriptor)
 }
 
-/// The value, or `None` and a flaw.
-fn or_flaw<T>(result: Result<T, Flaw>, flaw: &mut Option<Flaw>) -> Option<T> {
+/// Returns the value of `result`. An error is noted in `flaw`, unless that has an earlier one.
+fn ok_or_note<T>(result: Result<T, Flaw>, flaw: &mut Option<Flaw>) -> Option<T> {
     result.map_err(|found| _ = flaw.get_or_insert(found)).ok()
 }
 
@@ -410,8 +414,9 @@ impl SpecialEntries<'_> {
         match (limits, hits) {
             (Some(limits), hits) => {
                 for limit in limits.iter().filter_map(|at| handle.limits().get(usize::from(*at))) {
-                    let has_parts = limit.pricing.has_weights() && !amounts.is_empty();
-                    costs[usize::from(limit.pricing.meter)] = hits.unwrap_or(u64::from(!has_parts));
+                    let has_weighted_costs = limit.pricing.has_weights() && !amounts.is_empty();
+                    costs[usize::from(limit.pricing.meter)] =
+                        hits.unwrap_or(u64::from(!has_weighted_costs));
                 }
             }
             (None, Some(hits)) => match handle.meter(REQUESTS) {
@@ -425,7 +430,7 @@ impl SpecialEntries<'_> {
         }
 
         for (meter, value) in amounts {
-            if let Some((index, amount)) = or_flaw(cost(handle, meter, value), flaw) {
+            if let Some((index, amount)) = ok_or_note(cost(handle, meter, value), flaw) {
                 costs[index] = amount;
             }
         }

@@ -1,4 +1,7 @@
-//! The descriptors of a call to items of a batch. No I/O.
+//! Turns the [`Descriptor`]s of a call into items of a [`Batch`]. No I/O.
+//!
+//! Each adjustment and each release becomes an item of its own. The other descriptors become the
+//! [parts](RequestPart) of one check, or of several if they have more than [`CHARGES_MAX`] charges.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -14,25 +17,26 @@ use super::grpc::{CallError, Code};
 use super::parse::{Descriptor, DescriptorAction, ParsedCall};
 use super::reply::OutcomeIndex;
 
-/// Leaves out what the caller has no right to, as a flaw. Returns the rights that the rest needs.
+/// Leaves out the descriptors that the caller has no right to, and says so in
+/// [`ParsedCall::warning`]. Returns the rights that the other descriptors need.
 ///
 /// # Errors
 /// If the caller lacks a right for every descriptor.
 pub(super) fn authorize(call: &mut ParsedCall<'_>, access: &Access) -> Result<Rights, CallError> {
     if let Err(error) = access.check(rights_for_all(call), call.handle) {
         let message = error.to_string();
-        let may = |descriptor: &Descriptor<'_>| access.may(rights_for(descriptor));
-        if !access.may_use(call.handle) || !call.descriptors.iter().flatten().any(may) {
+        let is_permitted = |descriptor: &Descriptor<'_>| access.may(rights_for(descriptor));
+        if !access.may_use(call.handle) || !call.descriptors.iter().flatten().any(is_permitted) {
             return Err(CallError::new(Code::PermissionDenied, message));
         }
 
-        call.flaw.get_or_insert(message);
+        call.warning.get_or_insert(message);
         for descriptor in &mut call.descriptors {
             // The policy's rate applies to a caller that may not state its own.
             if let Some(descriptor) = descriptor.as_mut().filter(|_| !access.may(Rights::INLINE)) {
                 descriptor.rate = None;
             }
-            descriptor.take_if(|descriptor| !may(descriptor));
+            descriptor.take_if(|descriptor| !is_permitted(descriptor));
         }
     }
     Ok(rights_for_all(call))
@@ -58,8 +62,28 @@ struct Planned<'a> {
     action: DescriptorAction,
     rate: Option<StatedRate>,
     part: RequestPart<'a>,
-    /// What [`Handle::names_for`] says. Empty if the call does not depend on it.
+    matched: Matched<'a>,
+}
+
+/// The limits or the rule that a descriptor matches, as [`Handle::names_for`] lists them.
+///
+/// It stays empty if the plan cannot depend on it, because looking them up takes time.
+#[derive(Default)]
+struct Matched<'a> {
     names: Vec<&'a str>,
+}
+
+impl Matched<'_> {
+    /// The most charges that the descriptor adds to a check. A limit is listed once for each of its
+    /// windows, and each window is one charge.
+    fn charges_max(&self) -> usize {
+        self.names.len()
+    }
+
+    /// Whether the descriptor matches something, and all of that is among `replaced`.
+    fn is_replaced(&self, replaced: &BTreeSet<&str>) -> bool {
+        !self.names.is_empty() && self.names.iter().all(|name| replaced.contains(name))
+    }
 }
 
 /// Adds a call to a batch, and returns where the outcome of each descriptor will be. A check is not
@@ -80,18 +104,22 @@ pub(super) fn add(
         .map(|(position, descriptor)| (position, descriptor, descriptor.values()))
         .collect();
 
-    let needs_names = count > 1
-        && (handle.envoy.has_replacements() || count * handle.limits().len() > CHARGES_MAX);
+    let needs_matches =
+        count > 1 && (handle.envoy.has_replacements() || may_need_split(handle, count));
     let planned = descriptors.iter().map(|(position, descriptor, values)| {
         let part = descriptor.part(values);
-        let has_names = needs_names && !matches!(descriptor.action, DescriptorAction::Release(_));
-        let names = if has_names { handle.names_for(&part, context) } else { Vec::new() };
+        let is_release = matches!(descriptor.action, DescriptorAction::Release(_));
+        let matched = if needs_matches && !is_release {
+            Matched { names: handle.names_for(&part, context) }
+        } else {
+            Matched::default()
+        };
         Planned {
             position: *position,
             action: descriptor.action,
             rate: descriptor.rate,
             part,
-            names,
+            matched,
         }
     });
     let mut planned: Vec<Planned<'_>> = planned.collect();
@@ -101,6 +129,7 @@ pub(super) fn add(
 
     let mut outcomes = vec![OutcomeIndex::LeftOut; count];
     // Adjustments and releases come before the check in the batch, so the check sees their effect.
+    // Only the descriptors to check stay in `planned`.
     planned.retain(|descriptor| {
         let index = match descriptor.action {
             DescriptorAction::Check => return true,
@@ -121,6 +150,11 @@ pub(super) fn add(
     let late_at = late_at.filter(|_| !call.may_charge_afterwards());
     add_checks(batch, handle, &planned, late_at, &mut outcomes);
     outcomes
+}
+
+/// Whether this many descriptors can have more charges than fit into one check.
+fn may_need_split(handle: &Handle, descriptors: usize) -> bool {
+    descriptors * handle.limits().len() > CHARGES_MAX
 }
 
 /// Adds the descriptors as parts of as few checks as they fit into.
@@ -154,15 +188,19 @@ fn add_checks(
     }
 }
 
-/// Leaves out each descriptor all of whose limits are replaced. One that is left out still replaces
-/// others. One that states its own rate neither replaces nor is replaced.
+/// Applies the policy's `envoy.replaces`. For example, if the limit `vip` replaces `basic` and one
+/// descriptor matches `vip`, another that matches only `basic` is left out.
+///
+/// A descriptor that is left out still replaces others. One that states its own rate neither
+/// replaces nor is replaced.
 fn leave_out_replaced(planned: &mut Vec<Planned<'_>>, handle: &Handle) {
     let by_policy = planned.iter().filter(|descriptor| descriptor.rate.is_none());
     let matched: BTreeSet<&str> =
-        by_policy.flat_map(|planned| planned.names.iter().copied()).collect();
+        by_policy.flat_map(|planned| planned.matched.names.iter().copied()).collect();
     let replaced = handle.envoy.replaced_by(&matched);
-    planned.retain(|Planned { rate, names, .. }| {
-        rate.is_some() || names.is_empty() || names.iter().any(|name| !replaced.contains(name))
+
+    planned.retain(|descriptor| {
+        descriptor.rate.is_some() || !descriptor.matched.is_replaced(&replaced)
     });
 }
 
@@ -170,7 +208,7 @@ fn leave_out_replaced(planned: &mut Vec<Planned<'_>>, handle: &Handle) {
 fn fit_into_one_check(planned: &[Planned<'_>]) -> usize {
     let mut charges = 0;
     let fitting = planned.iter().take_while(|descriptor| {
-        charges += descriptor.names.len();
+        charges += descriptor.matched.charges_max();
         charges <= CHARGES_MAX
     });
     fitting.count().max(1)

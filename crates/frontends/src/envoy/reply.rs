@@ -27,13 +27,15 @@ pub(super) enum OutcomeIndex {
     LeftOut,
 }
 
-/// Makes the message for a call, and returns it with the permit that is in it. `flaw` is what is
-/// wrong with one of its descriptors. An adjustment that failed beside a check becomes one.
+/// Makes the message for a call, and returns it with the permit that is in it.
+///
+/// An adjustment that fails beside a check does not fail the call. It becomes the call's
+/// [`warning`](super::parse::ParsedCall::warning), unless there is one already.
 pub(super) fn write(
     batch: &Batch,
     handle: &Handle,
     outcomes: &[OutcomeIndex],
-    flaw: &mut Option<String>,
+    warning: &mut Option<String>,
 ) -> Result<(RateLimitResponse, Option<PermitId>), CallError> {
     let mut response =
         RateLimitResponse { overall_code: ResponseCode::Ok as i32, ..RateLimitResponse::default() };
@@ -45,7 +47,7 @@ pub(super) fn write(
             OutcomeIndex::Request(index) => match batch.item(index).outcome() {
                 ItemOutcome::Amended(..) | ItemOutcome::Released(_) => ok(),
                 ItemOutcome::Failed(problem) if check.is_some() => {
-                    flaw.get_or_insert_with(|| describe(problem, handle));
+                    warning.get_or_insert_with(|| describe(problem, handle));
                     ok()
                 }
                 ItemOutcome::Failed(problem) => {
@@ -93,7 +95,7 @@ pub(super) fn write(
         error = error.map(|text| if decision.is_some() { Problem::as_local(&text) } else { text });
     }
 
-    if let Some(error) = error.as_ref().or(flaw.as_ref()) {
+    if let Some(error) = error.as_ref().or(warning.as_ref()) {
         texts.get_or_insert_default().put("error", error);
     }
     response.dynamic_metadata = texts.map(TextStruct::into_bytes);

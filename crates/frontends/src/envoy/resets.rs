@@ -19,9 +19,14 @@ const RESETS_MAX: usize = 1024;
 /// The permits in the latest replies, by the stream of their call.
 #[derive(Default)]
 pub(super) struct AcquiredPermits {
-    replied: VecDeque<(u32, PermitId)>,
+    replied: VecDeque<SentPermit>,
     /// Streams that were reset before their reply was known.
     reset: VecDeque<u32>,
+}
+
+struct SentPermit {
+    stream: u32,
+    permit: PermitId,
 }
 
 impl AcquiredPermits {
@@ -35,15 +40,15 @@ impl AcquiredPermits {
         if self.replied.len() >= REPLIES_MAX {
             self.replied.pop_front();
         }
-        self.replied.push_back((stream, permit));
+        self.replied.push_back(SentPermit { stream, permit });
         true
     }
 
     /// Records the reset of a stream. Returns the permit in its reply, which the caller releases.
     pub(super) fn reset(&mut self, stream: u32) -> Option<PermitId> {
         // Searches from the end, because a reset arrives within a round trip of the reply.
-        if let Some(index) = self.replied.iter().rposition(|(replied, _)| *replied == stream) {
-            return self.replied.remove(index).map(|(_, permit)| permit);
+        if let Some(index) = self.replied.iter().rposition(|sent| sent.stream == stream) {
+            return self.replied.remove(index).map(|sent| sent.permit);
         }
         if self.reset.len() >= RESETS_MAX {
             self.reset.pop_front();
@@ -60,7 +65,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        // A grant and a reset may come in either order. Whichever is second reports the permit,
+        // A reply and a reset may come in either order. Whichever is second reports the permit,
         // once.
         #[test]
         fn a_permit_is_released_once(
@@ -68,12 +73,12 @@ mod tests {
         ) {
             let mut permits = AcquiredPermits::default();
             let (mut replied, mut reset) = (Vec::new(), Vec::new());
-            for (is_grant, stream) in steps {
+            for (is_reply, stream) in steps {
                 let permit = PermitId([stream as u8; 16]);
-                if is_grant && !replied.contains(&stream) {
+                if is_reply && !replied.contains(&stream) {
                     prop_assert_eq!(permits.note_reply(stream, permit), !reset.contains(&stream));
                     replied.push(stream);
-                } else if !is_grant && !reset.contains(&stream) {
+                } else if !is_reply && !reset.contains(&stream) {
                     let expected = replied.contains(&stream).then_some(permit);
                     prop_assert_eq!(permits.reset(stream), expected);
                     reset.push(stream);

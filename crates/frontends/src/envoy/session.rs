@@ -12,7 +12,7 @@ use tollkeeper_service::{Author, Batch, ItemOutcome, SharedDecider};
 use crate::access::Access;
 
 use super::grpc::{CallError, Code, decode, frame, unframe};
-use super::kuadrant::{self, Caller};
+use super::kuadrant::{self, KuadrantCall};
 use super::proto::{RateLimitRequest, ReserveResponse};
 use super::reply::{self, OutcomeIndex};
 use super::{costs, health, parse, plan};
@@ -47,9 +47,9 @@ pub(super) async fn answer(
     late_at: Option<Timestamp>,
 ) -> Result<CallReply, CallError> {
     if let Some(method) = path.strip_prefix(kuadrant::SERVICE) {
-        let caller = Caller { decider, access, from, late_at };
+        let call = KuadrantCall { decider, access, from, late_at };
         // Boxed, so that other calls do not need this space.
-        return Box::pin(caller.answer(method, body)).await.map(CallReply::from);
+        return Box::pin(call.answer(method, body)).await.map(CallReply::from);
     }
     match path {
         SHOULD_RATE_LIMIT => should_rate_limit(decider, access, from, body, late_at).await,
@@ -103,9 +103,9 @@ async fn should_rate_limit(
     let left = || late_at.map_or(Nanos::ZERO, |at| at.since(decider.now()));
     batch.decide_and_park(|| Some(max_delay(left()))).await;
 
-    let (response, permit) = reply::write(&batch, call.handle, &outcomes, &mut call.flaw)?;
+    let (response, permit) = reply::write(&batch, call.handle, &outcomes, &mut call.warning)?;
     decider.with(|decider| costs::note(&decider.service, &batch, call.handle, &message, &outcomes));
-    if call.flaw.is_some() {
+    if call.warning.is_some() {
         decider.count_requests(0, 1);
     }
 

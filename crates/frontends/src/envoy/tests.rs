@@ -64,7 +64,7 @@ impl TestClient {
             UtcTime::from_nanos(1_714_752_000_000_000_000 + self.nanos),
         );
         batch.decide_at(&mut Stamp::new(|| now));
-        reply::write(&batch, call.handle, &outcomes, &mut call.flaw).unwrap().0
+        reply::write(&batch, call.handle, &outcomes, &mut call.warning).unwrap().0
     }
 
     /// Whether the whole call passed, and then each descriptor.

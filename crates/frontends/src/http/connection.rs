@@ -71,8 +71,8 @@ pub(super) fn serve_any(
         let slots = Rc::clone(&slots);
         Box::pin(async move {
             let client = accepted.client.address.ip();
-            // A slot must be taken before the port runs out of descriptors.
-            let headroom = accepted.client.descriptors_max().saturating_sub(1) as usize;
+            // A slot must be taken before the port runs out of file descriptors.
+            let headroom = accepted.client.file_descriptors_max().saturating_sub(1) as usize;
             let take = |max: usize| slots.take(max.min(headroom), client);
             let slot = maxima.slots.map_or_else(Rc::default, take);
             connection(accepted, maxima, port, slot).await;

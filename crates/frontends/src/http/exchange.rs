@@ -1,4 +1,5 @@
-//! What the requests of one connection share, whether the short way or hyper reads them.
+//! What the requests of one connection share, whether the [short way](super::short_way) or hyper
+//! reads them.
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -23,12 +24,12 @@ pub(super) struct Exchange {
     pub(super) received: Cell<usize>,
     /// Whether the short way waits for the first byte of a request.
     pub(super) is_idle: Cell<bool>,
-    /// Whether the connection ends after the request that it has begun. Who sets it must poll the
-    /// connection.
+    /// Whether the connection ends after the request that it has begun. Whoever sets it must poll
+    /// the connection.
     pub(super) is_closing: Cell<bool>,
 }
 
-/// Why a connection has ended out of order.
+/// Why a connection has ended abnormally.
 pub(super) enum Failure {
     /// The client does not speak HTTP. The text says what is wrong.
     Unreadable(String),

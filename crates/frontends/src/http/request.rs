@@ -1,4 +1,5 @@
-//! A request as the router gets it, from the short way or from hyper, and as its handler does.
+//! A request as the router gets it, from the [short way](super::short_way) or from hyper, and as
+//! its handler does.
 
 use std::sync::Arc;
 

@@ -31,7 +31,7 @@ use super::route::{HttpRoute, find};
 /// A longer body makes the buffer of its connection grow.
 const LONG_BODY_BYTES: usize = 7 * 1024;
 
-/// A shorter head is part of what each connection counts.
+/// Above this length, a [`Head`] needs a [`Loan`]. Every connection has memory for a shorter one.
 const LONG_HEAD_BYTES: usize = 8 * 1024;
 
 /// What a request of HTTP/2 takes besides its text, while it waits.

@@ -33,8 +33,16 @@ const KEPT_BYTES_MAX: usize = 4096;
 /// How the short way has ended.
 pub(super) enum End {
     Closed,
-    /// The socket has the request again.
+    /// A request needs hyper. Its bytes were put back into the socket, so that hyper reads them.
     Unusual,
+}
+
+/// What one read of the socket has brought.
+#[derive(PartialEq, Eq)]
+enum Received {
+    Bytes,
+    /// The client sends no more.
+    EndOfInput,
 }
 
 pub(super) struct ShortWay<'c, S> {
@@ -117,7 +125,7 @@ impl<'c, S: FnMut(&[u8]) + Unpin> ShortWay<'c, S> {
         if read.is_pending() && self.exchange.is_closing.get() {
             return Poll::Ready(false);
         }
-        read.map(|read| read.unwrap_or(false))
+        read.map(|read| matches!(read, Ok(Received::Bytes)))
     }
 
     /// Whether more of a request has come in time, and had room.
@@ -126,7 +134,7 @@ impl<'c, S: FnMut(&[u8]) + Unpin> ShortWay<'c, S> {
             return false;
         }
         let read = within(READ_TIME_MAX, poll_fn(|context| self.poll_read(context))).await;
-        matches!(read, Ok(Ok(true)))
+        matches!(read, Ok(Ok(Received::Bytes)))
     }
 
     /// Waits for the response, unless the client leaves. One that has left already is not charged.
@@ -135,14 +143,14 @@ impl<'c, S: FnMut(&[u8]) + Unpin> ShortWay<'c, S> {
         answer: &mut Answer<'_>,
         context: &mut Context<'_>,
     ) -> Poll<Result<HttpResponse, Failure>> {
-        if self.unread.is_empty() && self.poll_read(context)? == Poll::Ready(false) {
+        if self.unread.is_empty() && self.poll_read(context)? == Poll::Ready(Received::EndOfInput) {
             return Poll::Ready(Err(Failure::Left));
         }
         answer.as_mut().poll(context).map(Ok)
     }
 
-    /// Reads once. `false`: the client sends no more.
-    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
+    /// Reads once.
+    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Received>> {
         if !self.unread.is_empty() {
             self.input.copy_within(self.unread.clone(), 0);
         }
@@ -151,6 +159,10 @@ impl<'c, S: FnMut(&[u8]) + Unpin> ShortWay<'c, S> {
         let mut buffer = ReadBuf::new(&mut self.input[self.unread.end..]);
         ready!(Pin::new(&mut *self.socket).poll_read(context, &mut buffer))?;
         self.unread.end += buffer.filled().len();
-        Poll::Ready(Ok(!buffer.filled().is_empty()))
+        Poll::Ready(Ok(if buffer.filled().is_empty() {
+            Received::EndOfInput
+        } else {
+            Received::Bytes
+        }))
     }
 }

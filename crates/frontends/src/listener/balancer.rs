@@ -1,4 +1,4 @@
-//! Gives the lanes of a port to as few workers as keep up. A worker with little to do sleeps
+//! Gives the [`Lane`]s of a port to as few workers as keep up. A worker with little to do sleeps
 //! between its requests, and to wake it costs more than a check. This file reads no clock.
 
 use std::sync::Arc;

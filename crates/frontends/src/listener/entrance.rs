@@ -1,13 +1,13 @@
 //! Lets the clients of a port in, or turns them away.
 //!
 //! A connection counts towards the maximum only once its client has done the handshake of TLS.
-//! Until then it can lose its slot to newer ones. So can a [stranger](Client::is_stranger), and
-//! strangers only get a few of the connections. So neither keeps anybody out, however many they
-//! are.
+//! Until then it can lose its [slot](crate::ConnectionSlot) to newer ones. So can a
+//! [stranger](Client::is_stranger), and strangers only get a few of the connections. So neither
+//! keeps anybody out, however many they are.
 //!
-//! Every socket has one of the port's [`Descriptors`](crate::Descriptors): first one for those that
-//! enter, and then one for connections. So a port that is full can still tell clients why it turns
-//! them away.
+//! Every socket has one of the port's [`FileDescriptors`](crate::FileDescriptors): first one for
+//! those that enter, and then one for connections. So a port that is full can still tell clients
+//! why it turns them away.
 
 use std::io;
 use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
@@ -63,7 +63,7 @@ pub(super) struct Entrance {
     pub(super) strangers_max: usize,
     /// The most connections of one thread that wait for their handshake, or for capacity.
     pub(super) entering_max: usize,
-    protocols: &'static [&'static str],
+    alpn_names: &'static [&'static str],
     pub(super) refuse: Arc<Refuse>,
 }
 
@@ -74,16 +74,17 @@ impl Entrance {
         port_access: Arc<PortAccess>,
         count: NonZeroUsize,
     ) -> Self {
-        let Frontend { protocol, connections, protocols, refuse, .. } = frontend;
+        let Frontend { protocol, connections, alpn_names, refuse, .. } = frontend;
         let strangers_max = connections.max() / CONNECTIONS_PER_STRANGER / count.get() as u64;
         let strangers_max = strangers_max.clamp(1, STRANGERS_MAX) as usize;
 
-        // Half of the descriptors stay for the newer connections that take these slots.
-        let entering_max = (port_access.descriptors.entering / 2 / count).clamp(1, ENTERING_MAX);
+        // Half of the file descriptors stay for the newer connections that take these slots.
+        let entering_max =
+            (port_access.file_descriptors.entering / 2 / count).clamp(1, ENTERING_MAX);
         let handshakes_max = (connections.handshakes_max() / count).max(HANDSHAKES_MIN);
         let has_tls = port_access.tls.is_some();
         let entering_max = if has_tls { entering_max.min(handshakes_max) } else { entering_max };
-        Self { protocol, port_access, connections, strangers_max, entering_max, protocols, refuse }
+        Self { protocol, port_access, connections, strangers_max, entering_max, alpn_names, refuse }
     }
 
     /// Does the handshake of TLS if the client begins one, and finds out who the client is and
@@ -109,11 +110,13 @@ impl Entrance {
         }
 
         loop {
-            let descriptor = self.port_access.descriptors.take();
-            let (cause, detail) = match descriptor.map(|taken| (taken, self.connections.admit())) {
-                Some((descriptor, Some(guard))) => {
+            let file_descriptor = self.port_access.file_descriptors.take();
+            let (cause, detail) = match file_descriptor
+                .map(|taken| (taken, self.connections.admit()))
+            {
+                Some((file_descriptor, Some(guard))) => {
                     client.reporter = reporter;
-                    let guards = Guards { _descriptor: descriptor, _admission: guard };
+                    let guards = Guards { _file_descriptor: file_descriptor, _admission: guard };
                     return Some(Entered { stream, client, guards });
                 }
                 Some((_, None)) if self.connections.open() < self.connections.max() => {
@@ -154,9 +157,9 @@ impl Entrance {
         stream: tokio::net::TcpStream,
         reporter: &Reporter,
     ) -> Option<Stream> {
-        let begins = timeout(HANDSHAKE_TIME_MAX, begins_with_tls(&stream)).await;
-        if matches!(begins, Ok(Ok(true))) {
-            let accept = tls.accept(stream, self.protocols);
+        let speaks_tls = timeout(HANDSHAKE_TIME_MAX, begins_with_tls(&stream)).await;
+        if matches!(speaks_tls, Ok(Ok(true))) {
+            let accept = tls.accept(stream, self.alpn_names);
             let accepted = timeout(HANDSHAKE_TIME_MAX, accept).await;
             let late = io::Error::new(io::ErrorKind::TimedOut, "the client did not finish it");
             let accepted = accepted.unwrap_or(Err(late)).map_err(explain);
@@ -190,9 +193,9 @@ pub(super) struct Entered {
     pub(super) guards: Guards,
 }
 
-/// The descriptor of a connection, and its slot among the connections of its port.
+/// The file descriptor of a connection, and its slot among the connections of its port.
 pub(super) struct Guards {
-    _descriptor: OwnedSemaphorePermit,
+    _file_descriptor: OwnedSemaphorePermit,
     _admission: ConnectionGuard,
 }
 

@@ -16,18 +16,26 @@ const IDLE_CORES_MIN: f64 = 0.3;
 
 /// Measures from one call to the next.
 pub(super) struct LoadMeter {
-    /// The runtime of each worker, and how long it had worked at the last call.
-    runtimes: Vec<(RuntimeMetrics, Duration)>,
+    workers: Vec<MeasuredWorker>,
     /// The raw time of the last call.
     measured_at: u64,
     cores: usize,
     idle_cores: IdleCores,
 }
 
+struct MeasuredWorker {
+    runtime: RuntimeMetrics,
+    /// How long it had worked at the last call.
+    worked_before: Duration,
+}
+
 impl LoadMeter {
     pub(super) fn new(runtimes: Vec<RuntimeMetrics>) -> Self {
         Self {
-            runtimes: runtimes.into_iter().map(|runtime| (runtime, Duration::ZERO)).collect(),
+            workers: runtimes
+                .into_iter()
+                .map(|runtime| MeasuredWorker { runtime, worked_before: Duration::ZERO })
+                .collect(),
             measured_at: SystemClock::raw(),
             cores: std::thread::available_parallelism().map_or(1, NonZeroUsize::get),
             idle_cores: IdleCores::default(),
@@ -40,10 +48,10 @@ impl LoadMeter {
         self.measured_at = now;
 
         let mut worked = Vec::new();
-        for (runtime, before) in &mut self.runtimes {
+        for MeasuredWorker { runtime, worked_before } in &mut self.workers {
             let total = runtime.worker_total_busy_duration(0);
-            worked.push(total.saturating_sub(*before).div_duration_f64(passed));
-            *before = total;
+            worked.push(total.saturating_sub(*worked_before).div_duration_f64(passed));
+            *worked_before = total;
         }
 
         let mut workers_max = usize::MAX;

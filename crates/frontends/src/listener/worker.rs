@@ -39,8 +39,8 @@ pub(super) enum Arrival {
 pub(super) struct NewConnection {
     pub(super) socket: OwnedFd,
     pub(super) peer: Peer,
-    /// Its descriptor while it enters.
-    pub(super) descriptor: OwnedSemaphorePermit,
+    /// One of the port's [`FileDescriptors`](crate::FileDescriptors) for entering sockets.
+    pub(super) file_descriptor: OwnedSemaphorePermit,
     pub(super) lane: Arc<Lane>,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct NewConnection {
 pub(super) struct WorkerSetup {
     pub(super) index: usize,
     pub(super) entrance: Arc<Entrance>,
-    /// The way to each worker.
+    /// For each worker, the queue through which connections come to it.
     pub(super) queues: Arc<[mpsc::Sender<Arrival>]>,
     pub(super) stopped: watch::Receiver<bool>,
     /// How long connections have to end on shutdown.
@@ -138,7 +138,7 @@ impl Worker {
     }
 
     async fn serve_new(self: Rc<Self>, connection: NewConnection, slot: Rc<ConnectionSlot>) {
-        let NewConnection { socket, peer, descriptor, lane } = connection;
+        let NewConnection { socket, peer, file_descriptor, lane } = connection;
         let Ok(stream) = peer.stream(socket) else { return };
         let entrance = &self.setup.entrance;
         let entered = tokio::select! {
@@ -150,7 +150,7 @@ impl Worker {
             // Handshakes do not delay the shutdown.
             () = self.stopped() => None,
         };
-        drop((slot, descriptor));
+        drop((slot, file_descriptor));
         let Some(Entered { stream, client, guards }) = entered else { return };
         if stream.certificate().is_some() {
             self.entering.mark_familiar(peer.ip());
@@ -158,12 +158,12 @@ impl Worker {
 
         let stopped = self.setup.stopped.clone();
         let accepted = AcceptedConnection { stream, client, stopped, placement: self.place(&lane) };
-        let moves = match accepted.client.is_stranger() {
+        let leaving = match accepted.client.is_stranger() {
             true => self.serve_stranger(accepted).await,
             false => self.handler.serve(accepted).await,
         };
-        if let Some(moves) = moves {
-            self.pass_on(moves, lane, guards).await;
+        if let Some(leaving) = leaving {
+            self.pass_on(leaving, lane, guards).await;
         }
     }
 
@@ -180,7 +180,7 @@ impl Worker {
             biased;
             _ = is_known => drop(slot),
             () = slot.taken() => return None,
-            moves = &mut served => return moves,
+            leaving = &mut served => return leaving,
         }
         served.await
     }
@@ -189,8 +189,8 @@ impl Worker {
         if let Err(error) = moved.stream.change_runtime() {
             logging::debug!(%error, "a connection has moved, but its old worker still watches it");
         }
-        if let Some(moves) = moved.resume(&*self.handler, self.place(&lane)).await {
-            self.pass_on(moves, lane, guards).await;
+        if let Some(leaving) = moved.resume(&*self.handler, self.place(&lane)).await {
+            self.pass_on(leaving, lane, guards).await;
         }
     }
 
@@ -199,10 +199,10 @@ impl Worker {
     }
 
     /// Sends a connection to the worker of its lane. If that has stopped, the connection ends here.
-    async fn pass_on(&self, moves: Move, lane: Arc<Lane>, guards: Guards) {
+    async fn pass_on(&self, leaving: Move, lane: Arc<Lane>, guards: Guards) {
         match self.setup.queues[lane.worker()].reserve().await {
-            Ok(room) => room.send(Arrival::Moved(moves, lane, guards)),
-            Err(_) => drop(moves.resume(&*self.handler, Placement::default()).await),
+            Ok(room) => room.send(Arrival::Moved(leaving, lane, guards)),
+            Err(_) => drop(leaving.resume(&*self.handler, Placement::default()).await),
         }
     }
 }

@@ -10,7 +10,8 @@ use tollkeeper_service::{Service, SharedDecider, StoreRequest, UnservedCause};
 use super::session::Session;
 
 impl Session {
-    /// Replaces the answer of a request by the one to its next units.
+    /// Asks the store for the next [`Unit`](tollkeeper_redis::request::Unit)s of a request. Their
+    /// answer replaces the earlier one in `request`.
     pub(super) async fn ask_store(
         &mut self,
         service: &Arc<Service>,

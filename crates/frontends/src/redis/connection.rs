@@ -39,10 +39,10 @@ const READ_BYTES: usize = 64 * 1024;
 const INPUT_BYTES: usize = COMMAND_BYTES_MAX + READ_BYTES;
 
 /// After a read with this many bytes of commands, the other connections of the thread go first.
-const TURN_BYTES: usize = 4096;
+const YIELD_AFTER_BYTES: usize = 4096;
 
-/// A connection with more unread bytes has enough to do by itself, and does not go in step with
-/// others.
+/// A connection with more unread bytes has enough to do by itself, and does not go in [`Lockstep`]
+/// with others.
 const SHORT_BYTES_MAX: usize = 1024;
 
 /// About what commands for the store take while they wait, for each of their bytes. They wait as
@@ -66,7 +66,7 @@ struct Connection {
     /// Bytes that were read and not parsed: the start of a command, or whole commands that wait for
     /// the replies before them.
     unread: Vec<u8>,
-    ahead: ReadAhead,
+    read_ahead: ReadAhead,
     queue: ReplyQueue,
     out: Vec<u8>,
     /// Whether the client's first bytes have arrived.
@@ -123,7 +123,7 @@ enum End {
 struct Remembered {
     session: Session,
     unread: Vec<u8>,
-    ahead: ReadAhead,
+    read_ahead: ReadAhead,
     queue: ReplyQueue,
     loan: Loan,
     is_greeted: bool,
@@ -155,7 +155,7 @@ impl ConnectionHandler for Handler {
         session.dialled = stream.local_ip().unwrap_or(session.dialled);
         let remembered = Remembered {
             loan: Loan::new(&session.client.reporter),
-            ahead: ReadAhead::new(Loan::new(&session.client.reporter)),
+            read_ahead: ReadAhead::new(Loan::new(&session.client.reporter)),
             session,
             unread: Vec::new(),
             queue: ReplyQueue::default(),
@@ -173,7 +173,7 @@ impl Handler {
         placement: Placement,
         remembered: Remembered,
     ) -> ConnectionFuture {
-        let Remembered { session, unread, ahead, queue, loan, is_greeted, mut stopped } =
+        let Remembered { session, unread, read_ahead, queue, loan, is_greeted, mut stopped } =
             remembered;
         let mut connection = Connection {
             stream,
@@ -184,7 +184,7 @@ impl Handler {
             buffers: Rc::clone(&self.buffers),
             lockstep: Rc::clone(&self.lockstep),
             unread,
-            ahead,
+            read_ahead,
             queue,
             out: Vec::new(),
             is_greeted,
@@ -207,8 +207,9 @@ impl Handler {
 
 impl Connection {
     fn into_move(self, stopped: watch::Receiver<bool>) -> Move {
-        let Self { stream, session, unread, ahead, queue, loan, is_greeted, .. } = self;
-        let remembered = Remembered { session, unread, ahead, queue, loan, is_greeted, stopped };
+        let Self { stream, session, unread, read_ahead, queue, loan, is_greeted, .. } = self;
+        let remembered =
+            Remembered { session, unread, read_ahead, queue, loan, is_greeted, stopped };
         Move::new(stream, |next: &Handler, stream, placement| {
             next.resume(stream, placement, remembered)
         })
@@ -216,7 +217,7 @@ impl Connection {
 
     async fn report_end(&mut self, ended: io::Result<()>) {
         let reporter = &self.session.client.reporter;
-        if self.ahead.is_full(READ_BYTES) {
+        if self.read_ahead.is_full(READ_BYTES) {
             reporter.report(UnservedCause::BadRequest, &TOO_LONG);
         } else if self.has_just_decided {
             report_if_left(&mut self.stream, ended, reporter).await;
@@ -231,7 +232,7 @@ impl Connection {
 
         let mut idle = Duration::ZERO;
         // How long a client has not shown the password that it needs.
-        let mut unknown = Duration::ZERO;
+        let mut without_password = Duration::ZERO;
         loop {
             let event = poll_fn(|context| match self.poll_read(context) {
                 Poll::Ready(read) => Poll::Ready(read.map(Event::Read)),
@@ -255,7 +256,7 @@ impl Connection {
                 Event::Drained => return self.stream.shutdown().await.map(|()| End::Closed),
                 Event::Tick => {
                     idle += CHECK_EVERY;
-                    let late = self.password_overdue(&mut unknown);
+                    let late = self.password_overdue(&mut without_password);
                     let Some(message) = self.overdue(idle).or(late) else { continue };
                     self.decider.count_dropped();
                     reply::error(&mut self.out, message);
@@ -316,7 +317,7 @@ impl Connection {
                 timeout(STALL_TIME_MAX, self.stream.shutdown()).await??;
                 return Ok(Then::Close);
             }
-            if progress.more || progress.consumed >= TURN_BYTES {
+            if progress.more || progress.consumed >= YIELD_AFTER_BYTES {
                 // The other connections of this thread go first.
                 tokio::task::yield_now().await;
             }
@@ -350,19 +351,20 @@ impl Connection {
         }
     }
 
-    /// Adds a tick to the time for which the client has been `unknown`, or resets that time if the
-    /// client is known. Returns the error for a client that is too late with its password.
-    fn password_overdue(&mut self, unknown: &mut Duration) -> Option<&'static str> {
-        *unknown += CHECK_EVERY;
+    /// Adds a tick to the time for which the client has been `without_password`, or resets that
+    /// time if the client is known. Returns the error for a client that is too late with its
+    /// password.
+    fn password_overdue(&mut self, without_password: &mut Duration) -> Option<&'static str> {
+        *without_password += CHECK_EVERY;
         if self.session.client.access(&self.decider.principals()).is_known() {
-            *unknown = Duration::ZERO;
+            *without_password = Duration::ZERO;
         }
-        let is_late = *unknown > COMMAND_TIME_MAX + CHECK_EVERY;
+        let is_late = *without_password > COMMAND_TIME_MAX + CHECK_EVERY;
         is_late.then_some("NOAUTH no password arrived in time")
     }
 
-    /// Writes the replies of the queue, and asks the store for those that are its. Returns how many
-    /// are errors.
+    /// Writes the replies of the queue, and asks the store for those that must come from there.
+    /// Returns how many are errors.
     async fn write_replies(&mut self, batch: &Batch) -> io::Result<u64> {
         loop {
             if !self.queue.store.is_answered() {
@@ -406,7 +408,7 @@ impl Connection {
         let input = &mut self.buffers.borrow_mut().input;
         let headroom = self.loan.read_max(READ_BYTES.min(INPUT_BYTES - self.unread.len()));
         let mut buffer = ReadBuf::new(&mut input[..headroom]);
-        if self.ahead.poll_read(&mut self.stream, &mut buffer, context)?.is_pending() {
+        if self.read_ahead.poll_read(&mut self.stream, &mut buffer, context)?.is_pending() {
             self.has_just_decided = false;
             return Poll::Pending;
         }
@@ -442,7 +444,11 @@ impl Connection {
             rest => stream.poll_write(context, rest),
         };
         if written.is_pending() {
-            self.ahead.fill(&mut self.stream, &mut self.buffers.borrow_mut().input, context)?;
+            self.read_ahead.fill(
+                &mut self.stream,
+                &mut self.buffers.borrow_mut().input,
+                context,
+            )?;
         }
         written
     }

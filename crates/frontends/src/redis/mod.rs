@@ -137,7 +137,7 @@ pub fn open(
     let frontend = Frontend {
         protocol: Protocol::Resp,
         connections: Arc::clone(service.connections(Protocol::Resp)),
-        protocols: &[],
+        alpn_names: &[],
         refuse: refuse_unless_token_may_follow(&port_access, service, refuse),
         serve: Arc::new({
             let service = Arc::clone(service);

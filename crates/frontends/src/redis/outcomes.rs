@@ -70,7 +70,9 @@ pub(super) fn write_number<'a>(
     let number = match batch.item(index).outcome() {
         ItemOutcome::Amended(counters, _) => Some(counters as u64),
         ItemOutcome::Released(units) => Some(units),
-        ItemOutcome::Renewed(kept) => kept.map(|span| span.get().div_ceil(1_000_000)),
+        ItemOutcome::Renewed(expires_after) => {
+            expires_after.map(|span| span.get().div_ceil(1_000_000))
+        }
         ItemOutcome::BadLease(error) => return Err(OutcomeError::Lease(error)),
         ItemOutcome::Failed(problem @ Problem::Resolve(_)) => {
             let handle = batch.handle(index).ok_or(OutcomeError::Mismatch)?;

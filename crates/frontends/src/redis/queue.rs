@@ -1,6 +1,6 @@
 //! The replies to the commands of one read, in their order. Some are known when their command is
-//! parsed; the others are written from the outcomes of the service's batch, and from the store's
-//! answers.
+//! parsed; the others are written from the outcomes of the service's [`Batch`], and from the
+//! store's answers.
 
 use tollkeeper_policy::Rendered;
 use tollkeeper_redis::request::Note;
@@ -38,7 +38,7 @@ pub(super) struct ReplyQueue {
     errors: u64,
     checks: usize,
     /// The reply to the parts of a long `DEL` so far: their sum, or the first error.
-    parts: Vec<u8>,
+    del_total: Vec<u8>,
     /// Memory for the headers and the body of a check.
     rendered: Rendered,
     /// The token in the last command, if it had one. The replies may then have to wait.
@@ -167,7 +167,7 @@ impl ReplyQueue {
                     write_deleted(batch, first, keys, stored.next()?, out)
                 }
                 QueuedReply::EndOfPart { is_last } => {
-                    add_part(&mut self.parts, is_last, out);
+                    add_to_del_total(&mut self.del_total, is_last, out);
                     Ok(())
                 }
                 QueuedReply::Stored => {
@@ -189,22 +189,23 @@ impl ReplyQueue {
     }
 }
 
-/// Moves the last reply in `out`, which is one line, into the reply to all `parts`. After the last
-/// part, that takes its place.
-fn add_part(parts: &mut Vec<u8>, is_last: bool, out: &mut Vec<u8>) {
+/// A `DEL` with many keys is performed in parts, but gets one reply. This takes the reply to one
+/// part, which is the last line of `out`, and adds it to `del_total`: `:3` and `:2` give `:5`.
+/// After the last part, it appends the total to `out`.
+fn add_to_del_total(del_total: &mut Vec<u8>, is_last: bool, out: &mut Vec<u8>) {
     let start =
         out.trim_ascii_end().iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
     let part = out.split_off(start);
-    match (integer_in(parts), integer_in(&part)) {
+    match (integer_in(del_total), integer_in(&part)) {
         (Some(before), Some(more)) => {
-            parts.clear();
-            reply::integer(parts, before.saturating_add(more));
+            del_total.clear();
+            reply::integer(del_total, before.saturating_add(more));
         }
-        _ if parts.starts_with(b"-") => {}
-        _ => *parts = part,
+        _ if del_total.starts_with(b"-") => {}
+        _ => *del_total = part,
     }
     if is_last {
-        out.append(parts);
+        out.append(del_total);
     }
 }
 

@@ -46,7 +46,7 @@ impl Session {
             // A negative arity is the least number of words, and a positive one the only number.
             let fits_arity = if arity > 0 { count == arity } else { count >= -arity };
             if fits_arity {
-                self.run_own(name, service, arguments, batch, queue)
+                self.run_transaction_or_script_command(name, service, arguments, batch, queue)
             } else {
                 Err(CommandError::argument_count(arguments))
             }
@@ -110,7 +110,7 @@ impl Session {
         self.queue_or_submit(rights_for(command.access), batch, queue)
     }
 
-    fn run_own(
+    fn run_transaction_or_script_command(
         &mut self,
         name: &'static str,
         service: &Service,

@@ -11,7 +11,7 @@ use super::parse::Arguments;
 /// The longest wait without a timeout. After it, the writes count as lost.
 const TIME_MAX: Duration = Duration::from_secs(60);
 
-/// A `WAIT` at a node that gives early replies.
+/// A `WAIT` at a node that gives [early replies](tollkeeper_redis::early).
 #[derive(Clone, Copy)]
 pub(super) struct Wait {
     /// `None`: the client has given none.
@@ -49,7 +49,8 @@ impl Wait {
     }
 }
 
-/// Writes how many other nodes a majority has.
+/// Writes the reply to a successful `WAIT`: the number of nodes that make a majority together with
+/// this one. In a cluster of 5, that is 2.
 pub(super) fn write_confirmed(service: &Service, out: &mut Vec<u8>) {
     reply::integer(out, service.redis_overview().nodes().len() as i64 / 2);
 }

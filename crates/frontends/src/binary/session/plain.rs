@@ -7,7 +7,7 @@
 //! | node alone; any other | [`Handle::resolve_plain`] or [`Handle::resolve`] | a direct check |
 //! | cluster; one limit on one attribute, usual cost | [`SingleLimit`] | one of the [`Requests`] |
 //!
-//! A direct check keeps no copy of its values. The few that need them later, for a log line or
+//! A [`DirectCheck`] keeps no copy of its values. The few that need them later, for a log line or
 //! because the table is full, are decoded again from the bytes of the read.
 
 use tollkeeper_engine::time::Now;
@@ -37,12 +37,17 @@ pub(super) struct UsableHandle<'w> {
     handle: &'w Handle,
     is_overridden: bool,
     /// Its single limit, unless an override changes it.
-    one: Option<&'w SingleLimit>,
+    single_limit: Option<&'w SingleLimit>,
+}
+
+/// How much of the input was plain checks.
+pub(super) struct ParsedChecks {
+    pub(super) frames: usize,
+    pub(super) bytes: usize,
 }
 
 impl<'w, F: FnMut() -> Now> Context<'w, F> {
-    /// Parses the plain checks at the start of `input`, at most `frames_max`. Returns how many
-    /// frames that were, and how many bytes.
+    /// Parses the plain checks at the start of `input`, at most `frames_max`.
     #[inline(never)]
     pub(super) fn parse_plain_checks(
         &mut self,
@@ -50,7 +55,7 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
         queue: &mut ReplyQueue,
         input: &[u8],
         frames_max: usize,
-    ) -> (usize, usize) {
+    ) -> ParsedChecks {
         let mut frames = 0;
         let mut rest = input;
         while frames < frames_max
@@ -60,7 +65,7 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
             frames += 1;
             rest = &rest[bytes..];
         }
-        (frames, input.len() - rest.len())
+        ParsedChecks { frames, bytes: input.len() - rest.len() }
     }
 
     /// Parses a plain check. Returns false if the message must take the general way, and then has
@@ -95,20 +100,20 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
         };
 
         let usable = self.usable(access, number, layout, &values)?;
-        let Some(one) = usable.one else {
+        let Some(single_limit) = usable.single_limit else {
             let check = self.resolve_values(&mut queue.direct, usable, values, &[])?;
             return Some(self.direct(number, check, message.body));
         };
 
-        let value = values.value(usize::from(one.slot))?;
-        let key = one.key(value);
+        let value = values.value(usize::from(single_limit.slot))?;
+        let key = single_limit.key(value);
         if self.stores_requests {
             // The request keeps its value: the policy may change while it waits for the cluster.
-            let at = queue.requests.check_one(usable.handle, one, key, value);
+            let at = queue.requests.check_one(usable.handle, single_limit, key, value);
             self.decider.prefetch(&queue.requests, at, self.view);
             return Some(ReplySource::Request { at: at as u32, form: Form::TERSE, silent: false });
         }
-        Some(self.direct(number, queue.direct.add_one(one, key), message.body))
+        Some(self.direct(number, queue.direct.add_one(single_limit, key), message.body))
     }
 
     /// `body` is a part of the bytes of the read.
@@ -135,8 +140,9 @@ impl<'w, F: FnMut() -> Now> Context<'w, F> {
                 return None;
             }
             let is_overridden = loaded.is_overridden(number);
-            let one = handle.single_limit().filter(|_| !is_overridden);
-            self.last_handle = Some(UsableHandle { number, layout, handle, is_overridden, one });
+            let single_limit = handle.single_limit().filter(|_| !is_overridden);
+            self.last_handle =
+                Some(UsableHandle { number, layout, handle, is_overridden, single_limit });
         }
         self.last_handle.filter(|usable| values.presence() >> usable.handle.slots().len() == 0)
     }

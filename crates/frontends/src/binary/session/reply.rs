@@ -238,9 +238,10 @@ impl Session {
                 }
                 ReplyBody::Release(ReleaseAnswer { units, provenance })
             }
-            ItemOutcome::Renewed(kept) => {
-                ReplyBody::Renew(RenewAnswer { expires_nanos: kept.map(Nanos::get), provenance })
-            }
+            ItemOutcome::Renewed(expires_after) => ReplyBody::Renew(RenewAnswer {
+                expires_nanos: expires_after.map(Nanos::get),
+                provenance,
+            }),
             ItemOutcome::Opened(session) => {
                 let window = session::WINDOW as u32;
                 let idle_nanos = session::IDLE.get();

@@ -164,7 +164,7 @@ fn status_for_proxy(
                 StatusCode::FORBIDDEN
             }
         }
-        // This proxy would take the node for sick, and ask the next one.
+        // A proxy that wants a ready node would take this one for sick, and ask the next one.
         _ if status.is_server_error() && wants_ready(request) => StatusCode::TOO_MANY_REQUESTS,
         _ => status,
     }

@@ -168,7 +168,7 @@ pub fn open(
     let frontend = Frontend {
         protocol: Protocol::Http,
         connections,
-        protocols: &["h2", "http/1.1"],
+        alpn_names: &["h2", "http/1.1"],
         refuse: Arc::new(refuse),
         serve: Arc::new(serve_thread),
     };

@@ -8,10 +8,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// More descriptors than any port can use.
 const PLENTY: usize = 1 << 24;
 
-/// The descriptors of one port.
+/// The file descriptors of one port.
 #[derive(Clone)]
-pub struct Descriptors {
-    /// How many sockets may be accepted, and neither let in nor turned away yet.
+pub struct FileDescriptors {
+    /// How many sockets may be *entering*: accepted, but neither let in nor turned away yet.
     pub(super) entering: usize,
     /// For connections of this port only, so that a flood at another port keeps nobody out.
     own: Arc<Semaphore>,
@@ -20,7 +20,7 @@ pub struct Descriptors {
     max: usize,
 }
 
-impl Descriptors {
+impl FileDescriptors {
     /// The descriptors of a port. It has `entering` and `own` for itself, and may also take from
     /// `shared`, of which none may be taken yet.
     pub fn new(entering: usize, own: usize, shared: &Arc<Semaphore>) -> Self {
@@ -41,7 +41,7 @@ impl Descriptors {
     }
 }
 
-impl Default for Descriptors {
+impl Default for FileDescriptors {
     /// As many as the port wants.
     fn default() -> Self {
         Self::new(PLENTY, PLENTY, &Arc::new(Semaphore::new(0)))
