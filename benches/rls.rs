@@ -33,7 +33,7 @@ use tokio::net::TcpStream;
 use tokio::task::{LocalSet, spawn_local};
 
 const PATH: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
-/// In a server's command, this is replaced by the address at which it must listen.
+/// In a peer's command, this is replaced by the address at which it must listen.
 const ADDRESS: &str = "ADDRESS";
 const CONNECTIONS: u64 = 8;
 const TEAMS: u64 = 10_000;
@@ -51,29 +51,30 @@ fn main() {
     let default = if callgrind { CALLS_UNDER_CALLGRIND } else { 200_000 };
     let calls = arguments.number("--calls").unwrap_or(default);
     let policy = arguments.after("--policy").map_or_else(own_policy, str::to_owned);
-    let own = |binary| {
-        let serve = [binary, "serve", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"];
-        [&serve[..], &["--workers", "1", "--policy", &policy, "--rls", ADDRESS]].concat()
-    };
-    let peer = arguments.after("--peer").map(|command| command.split_whitespace().collect());
-    let commands: Vec<Vec<&str>> = arguments.binaries().into_iter().map(own).chain(peer).collect();
+    let own =
+        arguments.binaries().into_iter().map(|binary| Program::Own { binary, policy: &policy });
+    let peer = arguments
+        .after("--peer")
+        .map(|command| Program::Peer(command.split_whitespace().collect()));
+    let programs: Vec<Program<'_>> = own.chain(peer).collect();
+
     common::pin_load(1);
     println!("{CONNECTIONS} connections, {TEAMS} teams, {calls} calls");
     let cost = if callgrind { "instructions" } else { "cpu ns/call" };
     println!("{:>9} {:>10} {cost:>12}   server", "in flight", "a second");
     for in_flight in [1, 16] {
-        for command in &commands {
+        for program in &programs {
             let (per_second, cost) = match callgrind {
-                false => measure_cpu(start(&[], command), calls, in_flight),
+                false => measure_cpu(program.start(&[]), calls, in_flight),
                 true => {
                     let send = |address, calls| {
                         load(address, calls, in_flight);
                     };
-                    (None, common::instructions(calls, |tool| start(tool, command), send))
+                    (None, common::instructions(calls, |tool| program.start(tool), send))
                 }
             };
             let per_second = per_second.map_or("-".into(), |rate| format!("{rate:.0}"));
-            println!("{in_flight:>9} {per_second:>10} {cost:>12.0}   {}", command[0]);
+            println!("{in_flight:>9} {per_second:>10} {cost:>12.0}   {}", program.name());
         }
     }
 }
@@ -87,12 +88,41 @@ fn measure_cpu(server: Server, calls: u64, in_flight: u64) -> (Option<f64>, f64)
     (Some(calls as f64 / took.as_secs_f64()), cpu * 1e9 / calls as f64)
 }
 
-/// Starts a server. `tool` may be a command that runs it, such as valgrind.
-fn start(tool: &[&str], command: &[&str]) -> Server {
-    let [address] = common::free_addresses();
-    let text = address.to_string();
-    let command = command.iter().map(|&word| if word == ADDRESS { &text } else { word });
-    Server::start(tool.iter().copied().chain(command), address).pin(0)
+/// A server that is measured.
+enum Program<'a> {
+    Own {
+        binary: &'a str,
+        policy: &'a str,
+    },
+    /// The words of the command after `--peer`.
+    Peer(Vec<&'a str>),
+}
+
+impl Program<'_> {
+    fn name(&self) -> &str {
+        match self {
+            Self::Own { binary, .. } => binary,
+            Self::Peer(command) => command[0],
+        }
+    }
+
+    /// `tool` may be a command that runs the server, such as valgrind.
+    fn start(&self, tool: &[&str]) -> Server {
+        let [address] = common::free_addresses();
+        let text = address.to_string();
+        let server = match self {
+            Self::Own { binary, policy } => {
+                let flags = ["--workers", "1", "--policy", policy, "--rls", &text];
+                Server::node(tool, binary, &flags, address)
+            }
+            Self::Peer(command) => {
+                let command =
+                    command.iter().map(|&word| if word == ADDRESS { &text } else { word });
+                Server::start(tool.iter().copied().chain(command), address)
+            }
+        };
+        server.pin(0)
+    }
 }
 
 fn own_policy() -> String {

@@ -1,7 +1,7 @@
 //! Arguments, requests and errors for all commands that use a server's admin address (HTTP with
 //! JSON).
 
-pub(super) mod kept;
+pub(super) mod retrying;
 
 use std::error::Error;
 use std::io;

@@ -9,7 +9,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::disk::log::Position;
-use crate::node::{self, Inspected, Inspection, Line};
+use crate::node::{self, IncompleteRecord, Inspected, Inspection, Line};
 
 use super::cluster::shareholders_text;
 use super::{fail, print_lines, succeed};
@@ -83,7 +83,7 @@ impl Inspect {
             Err(error) => return fail(&error.to_string()),
         };
         let json = self.json || self.commands;
-        succeed(&if json { report(&inspected).to_string() } else { as_text(&inspected) })
+        succeed(&if json { as_json(&inspected).to_string() } else { as_text(&inspected) })
     }
 }
 
@@ -97,26 +97,29 @@ fn as_line(line: &Line) -> Value {
     })
 }
 
-/// How many entries there are of each kind, and how many commands with each outcome.
-fn counts(inspected: &Inspected) -> [Vec<(&'static str, u64)>; 2] {
+/// How many entries there are of each kind.
+fn entry_counts(inspected: &Inspected) -> Vec<(&'static str, u64)> {
     let kinds = inspected.replayed.kinds;
-    let commands = inspected.commands;
-    let entries = vec![
+    vec![
         ("groups", kinds.groups),
         ("changes", kinds.change),
         ("fences", kinds.fence),
         ("checksums", kinds.checksum),
         ("membership", kinds.membership),
         ("blank", kinds.blank),
-    ];
+    ]
+}
 
+/// How many commands there are with each outcome.
+fn command_counts(inspected: &Inspected) -> Vec<(&'static str, u64)> {
+    let commands = inspected.commands;
     let of_shareholders = [
         ("waited", commands.waited),
         ("reports", commands.reports),
         ("holding", commands.holding),
         ("ignored", commands.ignored),
     ];
-    let mut commands = vec![
+    let mut counts = vec![
         ("allowed", commands.allowed),
         ("denied", commands.denied),
         ("repeated", commands.repeated),
@@ -128,16 +131,22 @@ fn counts(inspected: &Inspected) -> [Vec<(&'static str, u64)>; 2] {
         ("redis", commands.called),
     ];
     if inspected.has_shareholders() {
-        commands.extend(of_shareholders);
+        counts.extend(of_shareholders);
     }
-    [entries, commands]
+    counts
 }
 
-fn role(votes: bool) -> &'static str {
-    if votes { "voter" } else { "learner" }
+/// The counts above zero, as in `5 allowed · 2 denied`.
+fn counts_text(counts: &[(&str, u64)]) -> String {
+    let above_zero = counts.iter().filter(|(_, count)| *count != 0);
+    above_zero.map(|(name, count)| format!("{count} {name}")).collect::<Vec<_>>().join(" · ")
 }
 
-fn report(inspected: &Inspected) -> Value {
+fn role(is_voter: bool) -> &'static str {
+    if is_voter { "voter" } else { "learner" }
+}
+
+fn as_json(inspected: &Inspected) -> Value {
     let replayed = &inspected.replayed;
     let terms = replayed.terms.iter().map(|term| {
         json!({ "term": term.term, "leader": term.leader, "first": term.first, "last": term.last })
@@ -164,13 +173,14 @@ fn report(inspected: &Inspected) -> Value {
     let hex = |hash: u64| format!("{hash:016x}");
     let hashes = replayed.hashes.iter();
     let hashes = hashes.map(|(index, hash)| json!({ "index": index, "state_hash": hex(*hash) }));
-    let [entries, commands] = counts(inspected).map(Value::from_iter);
+    let entries = Value::from_iter(entry_counts(inspected));
+    let commands = Value::from_iter(command_counts(inspected));
 
-    let mut report = json!({
+    let mut object = json!({
         "node": inspected.node,
         "cluster": inspected.cluster,
         "id": inspected.id,
-        "log": log_report(inspected),
+        "log": log_json(inspected),
         "from_snapshot": replayed.from.map(|(number, index)| {
             json!({ "number": number, "index": index })
         }),
@@ -188,21 +198,21 @@ fn report(inspected: &Inspected) -> Value {
         "hashes": Value::from_iter(hashes),
     });
     if inspected.has_shareholders() {
-        report["holders"] = json!(inspected.holders);
-        report["write_offs"] = inspected.write_offs.into();
+        object["holders"] = json!(inspected.holders);
+        object["write_offs"] = inspected.write_offs.into();
     }
-    report
+    object
 }
 
 /// The files of the log, and where its entries begin and end.
-fn log_report(inspected: &Inspected) -> Value {
+fn log_json(inspected: &Inspected) -> Value {
     let position = |position: &Option<Position>| {
         position
             .map(|entry| json!({ "index": entry.index, "term": entry.term, "leader": entry.node }))
     };
     json!({
-        "segments": inspected.segments.0,
-        "bytes": inspected.segments.1,
+        "segments": inspected.segments,
+        "bytes": inspected.bytes,
         "records": inspected.records,
         "first": inspected.first,
         "last": position(&inspected.last),
@@ -211,7 +221,7 @@ fn log_report(inspected: &Inspected) -> Value {
         "vote": inspected.vote.map(|vote| {
             json!({ "term": vote.term, "node": vote.node, "granted": vote.is_committed })
         }),
-        "to_be_cut_off": inspected.cut.as_ref().map(|(file, offset, what)| {
+        "to_be_cut_off": inspected.cut.as_ref().map(|IncompleteRecord { file, offset, what }| {
             json!({ "file": file, "offset": offset, "what": what })
         }),
         "may_be_short": inspected.may_be_short,
@@ -243,8 +253,7 @@ fn limits_text(inspected: &Inspected) -> Vec<String> {
 }
 
 fn as_text(inspected: &Inspected) -> String {
-    let Inspected { node, cluster, segments: (segments, bytes), replayed, policy, keys, .. } =
-        inspected;
+    let Inspected { node, cluster, segments, bytes, replayed, policy, keys, .. } = inspected;
     let [first, to] =
         [inspected.first, replayed.to].map(|at| at.map_or("none".to_owned(), |at| at.to_string()));
     let [last, purged, committed] = [inspected.last, inspected.purged, inspected.committed]
@@ -256,7 +265,7 @@ fn as_text(inspected: &Inspected) -> String {
     lines.extend(
         inspected.vote.map(|vote| format!("voted for node {} in term {}", vote.node, vote.term)),
     );
-    if let Some((file, offset, what)) = &inspected.cut {
+    if let Some(IncompleteRecord { file, offset, what }) = &inspected.cut {
         lines.push(format!("the next start will truncate {file} to {offset} bytes: {what}"));
     }
     if inspected.may_be_short {
@@ -274,10 +283,8 @@ fn as_text(inspected: &Inspected) -> String {
         "replayed from {from} to entry {to}; {later} later entries were not replayed"
     ));
 
-    let [entries, commands] = counts(inspected).map(|all| {
-        let some = all.into_iter().filter(|(_, count)| *count != 0);
-        some.map(|(name, count)| format!("{count} {name}")).collect::<Vec<_>>().join(" · ")
-    });
+    let entries = counts_text(&entry_counts(inspected));
+    let commands = counts_text(&command_counts(inspected));
     lines.push(format!("entries: {entries}\ncommands: {commands}"));
     for term in &replayed.terms {
         lines.push(format!(
@@ -315,7 +322,7 @@ mod tests {
         let limit =
             LimitTotals { name, kind: "fixed", asked: 3, allowed: 2, units: 9, reported: 0 };
         let mut inspected = Inspected { limits: vec![limit], ..Inspected::default() };
-        let plain = as_text(&inspected) + &report(&inspected).to_string();
+        let plain = as_text(&inspected) + &as_json(&inspected).to_string();
         for word in ["reported", "reports", "holders", "write"] {
             assert!(!plain.contains(word), "{plain}");
         }
@@ -327,7 +334,7 @@ mod tests {
         let end = "commands: 2 waited · 5 reports limit kind asked allowed units reported \
                    shop.orders fixed 3 2 9 7 holders 1, 3 · write-offs 1 policy";
         assert!(text.contains(end), "{text}");
-        let json = report(&inspected);
+        let json = as_json(&inspected);
         assert_eq!(
             json!([json["holders"], json["write_offs"], json["limits"][0]["reported"]]),
             json!([[1, 3], 1, 7])

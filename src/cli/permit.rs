@@ -69,12 +69,13 @@ impl Release {
             let done = server.connect().await?.release(permit).await?;
             let policy_version = version_text(done.provenance.policy_version);
 
-            succeed(&match (json, done.units) {
-                (true, units) => {
-                    json!({ "units": units, "policy_version": policy_version }).to_string()
-                }
-                (false, 0) => "nothing to release · the permit is not held".to_owned(),
-                (false, units) => format!("released · {} given back", text::count(units, "unit")),
+            let units = done.units;
+            succeed(&if json {
+                json!({ "units": units, "policy_version": policy_version }).to_string()
+            } else if units == 0 {
+                "nothing to release · the permit is not held".to_owned()
+            } else {
+                format!("released · {} given back", text::count(units, "unit"))
             });
             Ok::<_, CommandError>(ExitCode::SUCCESS)
         })
@@ -89,12 +90,12 @@ impl Renew {
             let policy_version = version_text(done.provenance.policy_version);
             let expires = done.expires_nanos;
 
-            succeed(&match (json, expires) {
-                (true, _) => {
-                    json!({ "expires_ns": expires, "policy_version": policy_version }).to_string()
-                }
-                (false, Some(nanos)) => format!("renewed · ends in {}", text::duration(nanos)),
-                (false, None) => "not renewed · the permit is no longer held".to_owned(),
+            succeed(&if json {
+                json!({ "expires_ns": expires, "policy_version": policy_version }).to_string()
+            } else if let Some(nanos) = expires {
+                format!("renewed · ends in {}", text::duration(nanos))
+            } else {
+                "not renewed · the permit is no longer held".to_owned()
             });
             let code = if expires.is_some() { 0 } else { HAS_ENDED };
             Ok::<_, CommandError>(ExitCode::from(code))

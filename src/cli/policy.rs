@@ -327,13 +327,12 @@ fn import_envoy(files: &ImportEnvoy) -> ExitCode {
 /// Why an operator may not have meant to apply a policy.
 fn doubt(policy: &Policy) -> Option<String> {
     let failed = policy.run_tests().tests.iter().filter(|test| !test.failures.is_empty()).count();
-    match (policy.limits().is_empty(), failed) {
-        (true, _) => Some("the policy has no limits, so it would count no request".to_owned()),
-        (false, 0) => None,
-        (false, _) => Some(format!(
-            "the policy fails {failed} of its tests; `tollkeeper policy test` shows which"
-        )),
+    if policy.limits().is_empty() {
+        return Some("the policy has no limits, so it would count no request".to_owned());
     }
+    (failed > 0).then(|| {
+        format!("the policy fails {failed} of its tests; `tollkeeper policy test` shows which")
+    })
 }
 
 fn apply(path: &Path, is_strict: bool, node: &AdminClient) -> ExitCode {

@@ -106,10 +106,10 @@ impl PrincipalCommand {
 
 impl AddPrincipalArgs {
     fn run(self) -> Result<ExitCode, SecretError> {
-        let (token, is_new) = match &self.secret {
-            Some(path) => (Some(read_secret(path)?), false),
-            None if self.certificate || self.name == ANONYMOUS => (None, false),
-            None => (Some(new_token()?), true),
+        let token = match &self.secret {
+            Some(path) => Some(read_secret(path)?),
+            None if self.certificate || self.name == ANONYMOUS => None,
+            None => Some(new_token()?),
         };
 
         let body = PutPrincipal {
@@ -122,7 +122,8 @@ impl AddPrincipalArgs {
         };
         let mut answer: Answer<Recorded<PrincipalReport>> = self.node.post("/v1/principals", &body);
 
-        let token = token.filter(|_| is_new);
+        // Only a new token is printed. The user has one from a file already.
+        let token = token.filter(|_| self.secret.is_none());
         if let Ok((_, json)) = &mut answer
             && let Some(token) = &token
         {

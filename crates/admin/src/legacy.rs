@@ -3,7 +3,10 @@
 
 use serde_json::{Value, json};
 use tollkeeper_frontends::http::json::Fields;
-use tollkeeper_policy::ChangeResult;
+use tollkeeper_policy::{ChangeResult, IdentityIndex};
+use tollkeeper_service::LoadedPolicy;
+
+use super::bodies::{IdentityList, IdentityReport};
 
 const CLEAR_OVERRIDE: &str = "/v1/overrides/clear";
 
@@ -29,4 +32,21 @@ pub(super) fn drop_peer(fields: &mut Fields) {
 pub(super) fn with_snapshot(mut answer: Value) -> Value {
     answer["snapshot"] = json!("asked for");
     answer
+}
+
+/// The `?value=` of a request to list identities. It asks for those with this value only.
+pub(super) const VALUE_PARAMETER: &str = "value";
+
+/// The answer to a request with [`VALUE_PARAMETER`].
+pub(super) fn identities_with_value(
+    loaded: &LoadedPolicy,
+    indexes: &[&IdentityIndex],
+    value: &[u8],
+) -> IdentityList {
+    let mut found = Vec::new();
+    for IdentityIndex { api, attribute, .. } in indexes {
+        let hash = loaded.policy.identity_hash(api, attribute, value);
+        found.extend(IdentityReport::find(loaded, api, attribute, &hash));
+    }
+    IdentityList::of(found)
 }

@@ -16,9 +16,9 @@ use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_policy::{IdentityIndex, account_attribute, is_about_accounts};
 use tollkeeper_service::LoadedPolicy;
 
-use super::AdminPort;
 use super::bodies::{IdentityList, IdentityReport, OF_ACCOUNTS, OverrideList, OverrideReport};
 use super::input::wrong;
+use super::{AdminPort, legacy};
 
 /// The most records of a page.
 const LISTED_MAX: usize = 10_000;
@@ -27,13 +27,13 @@ const LISTED_MAX: usize = 10_000;
 /// many, and the commands read up to 8 MiB.
 const TEXT_BYTES_MAX: usize = 768 << 10;
 
-/// What a page still has capacity for.
-pub(super) struct Headroom {
+/// How many more records, and bytes of their texts, fit on a page.
+pub(super) struct PageSpace {
     records: usize,
     bytes: usize,
 }
 
-impl Headroom {
+impl PageSpace {
     pub(super) fn of(request: &HttpRequest) -> Result<Self, HttpError> {
         let Some(limit) = text(request, "limit") else {
             return Ok(Self { records: LISTED_MAX, bytes: usize::MAX });
@@ -53,12 +53,12 @@ impl Headroom {
         Self { bytes: TEXT_BYTES_MAX, ..self }
     }
 
-    /// Takes the capacity for a record, unless the page is full.
+    /// Takes the space for a record. Returns false if the page was full already.
     pub(super) fn take(&mut self, bytes: usize) -> bool {
-        let has_capacity = self.records > 0 && self.bytes > 0;
+        let has_space = self.records > 0 && self.bytes > 0;
         self.records = self.records.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
-        has_capacity
+        has_space
     }
 }
 
@@ -88,27 +88,27 @@ async fn respond<T: serde::Serialize>(
     answer.map_err(|_| Undecided::Stopping.into())
 }
 
-/// Lists overrides that have not ended. `?api=` selects some of those of each page.
+/// Lists overrides that have not ended. `?api=` filters a page after it is cut, so a page may be
+/// empty although more follow.
 pub(super) async fn overrides(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let headroom = Headroom::of(&request)?;
+    let space = PageSpace::of(&request)?;
     let ([], from) = cursor(&request)?;
     let api = text(&request, "api");
     let now = port.service.now().utc;
-    respond(port, move |loaded| page_of_overrides(loaded, api.as_deref(), from, headroom, now))
-        .await
+    respond(port, move |loaded| page_of_overrides(loaded, api.as_deref(), from, space, now)).await
 }
 
 fn page_of_overrides(
     loaded: &LoadedPolicy,
     api: Option<&str>,
     from: u128,
-    mut headroom: Headroom,
+    mut space: PageSpace,
     now: UtcTime,
 ) -> OverrideList {
     let records = loaded.overrides().records();
     let mut list = OverrideList { overrides: Vec::new(), all: records.count_at(now), next: None };
     for (id, stored) in records.starting_at(from) {
-        if !headroom.take(stored.record.text_bytes()) {
+        if !space.take(stored.record.text_bytes()) {
             list.next = Some(format!("{id:032x}"));
             break;
         }
@@ -124,19 +124,19 @@ fn page_of_overrides(
 /// Lists identities. `?api=` and `?attribute=` select some of them, and `?attribute=account` lists
 /// the tiers of accounts instead. `?attribute=account.*` lists their other attributes.
 pub(super) async fn identities(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let headroom = Headroom::of(&request)?;
+    let space = PageSpace::of(&request)?;
     let ([api, attribute], id) = cursor(&request)?;
     let start = IdentityCursor { api, attribute, id };
 
     let api = text(&request, "api");
     let attribute = text(&request, "attribute");
-    let value = request.parameter("value");
+    let value = request.parameter(legacy::VALUE_PARAMETER);
     respond(port, move |loaded| {
         let mut indexes = loaded.identities.identity_indexes();
         indexes.retain(|index| is_selected(index, api.as_deref(), attribute.as_deref()));
         match value {
-            Some(value) => with_value(loaded, &indexes, &value),
-            None => page_of_identities(loaded, &indexes, &start, headroom),
+            Some(value) => legacy::identities_with_value(loaded, &indexes, &value),
+            None => page_of_identities(loaded, &indexes, &start, space),
         }
     })
     .await
@@ -158,21 +158,11 @@ fn is_selected(index: &IdentityIndex, api: Option<&str>, attribute: Option<&str>
     has_attribute && api.is_none_or(|api| *api == *index.api)
 }
 
-/// The answer to `?value=`, which is from the release of format 2.
-fn with_value(loaded: &LoadedPolicy, indexes: &[&IdentityIndex], value: &[u8]) -> IdentityList {
-    let mut found = Vec::new();
-    for IdentityIndex { api, attribute, .. } in indexes {
-        let hash = loaded.policy.identity_hash(api, attribute, value);
-        found.extend(IdentityReport::find(loaded, api, attribute, &hash));
-    }
-    IdentityList::of(found)
-}
-
 fn page_of_identities(
     loaded: &LoadedPolicy,
     indexes: &[&IdentityIndex],
     start: &IdentityCursor,
-    mut headroom: Headroom,
+    mut space: PageSpace,
 ) -> IdentityList {
     let all = indexes.iter().map(|index| index.count()).sum();
     let mut list = IdentityList { identities: Vec::new(), all, next: None };
@@ -186,7 +176,7 @@ fn page_of_identities(
         let report = IdentityReport::maker(loaded, api, attribute);
         for (hash @ [_, id @ ..], account) in index.starting_at(from) {
             let account_bytes = account.account.len() + account.tier.map_or(0, <[u8]>::len);
-            if !headroom.take(api.len() + attribute.len() + account_bytes) {
+            if !space.take(api.len() + attribute.len() + account_bytes) {
                 list.next = Some(format!("{api}.{attribute}.{:032x}", u128::from_be_bytes(id)));
                 return list;
             }

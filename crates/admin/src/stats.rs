@@ -8,7 +8,7 @@ use tollkeeper_engine::local::{LocalStats, Uncharged};
 use tollkeeper_engine::reservation::RECORDS_MAX;
 use tollkeeper_engine::time::{SECOND, UtcTime};
 use tollkeeper_platform::build;
-use tollkeeper_platform::metrics::cells::{OutcomeLabel, Protocol};
+use tollkeeper_platform::metrics::cells::{Cells, OutcomeLabel, Protocol};
 use tollkeeper_platform::metrics::export::{
     ApiStats, HistoryStats, INLINE, LimitStats, LocalAnswerStats, MemoryStats, MissingStats,
     NoticeStats, PolicyStats, PortStats, ProgramStats, ProtocolStats, RedisStats, RequestIdStats,
@@ -17,7 +17,7 @@ use tollkeeper_platform::metrics::export::{
 use tollkeeper_platform::metrics::process::Process;
 use tollkeeper_policy::{AttributeSlot, SlotUse, version_text};
 use tollkeeper_service::observe::activity::ApiAlarm;
-use tollkeeper_service::{Core, LoadedPolicy, RedisLimiter, Service, UnservedCause};
+use tollkeeper_service::{Core, LoadedPolicy, NoticeCounts, RedisLimiter, Service, UnservedCause};
 
 use super::vitals::Vitals;
 
@@ -44,8 +44,8 @@ pub(super) fn stats(service: &Service, vitals: &Vitals) -> Stats {
     Stats {
         apis: apis.chain([inline_api]).collect(),
         limits: limits.chain([inline]).collect(),
-        rules: rule_stats(service, &loaded),
-        missing: missing_attributes(service, &loaded)
+        rules: rule_stats(service.cells(), &loaded),
+        missing: missing_attributes(service.cells(), &loaded)
             .map(|(api, attribute, denials)| MissingStats {
                 api: api.to_owned(),
                 attribute: attribute.name.to_string(),
@@ -59,7 +59,7 @@ pub(super) fn stats(service: &Service, vitals: &Vitals) -> Stats {
         },
         local: local_stats(&service.local_answers().stats()),
         stores: store_stats(service),
-        notices: notice_stats(service),
+        notices: notice_stats(service.notices().counts()),
         reservations: ReservationStats {
             open: reservations.open,
             fill: reservations.records as f64 / RECORDS_MAX as f64,
@@ -131,8 +131,7 @@ fn store_stats(service: &Service) -> StoreStats {
     }
 }
 
-fn notice_stats(service: &Service) -> NoticeStats {
-    let [delivered, failed, dropped] = service.notices().counts();
+fn notice_stats(NoticeCounts { delivered, failed, dropped }: NoticeCounts) -> NoticeStats {
     NoticeStats { delivered, failed, dropped }
 }
 
@@ -147,7 +146,7 @@ fn id_stats(core: &Core) -> RequestIdStats {
 }
 
 /// Rules with the same name share one count, so each name is listed once.
-pub(super) fn rule_stats(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleStats> {
+pub(super) fn rule_stats(cells: &Cells, loaded: &LoadedPolicy) -> Vec<RuleStats> {
     let mut stats = Vec::new();
     let mut listed = HashSet::new();
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
@@ -158,8 +157,8 @@ pub(super) fn rule_stats(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleSt
         let effect = rule.effect.name();
         let title = rule.title();
         if listed.insert((api, effect, title.clone())) {
-            let checks = service.cells().sum(|worker| worker.rule(rule.number));
-            let skipped = service.cells().sum(|worker| worker.rule_skips(rule.number));
+            let checks = cells.sum(|worker| worker.rule(rule.number));
+            let skipped = cells.sum(|worker| worker.rule_skips(rule.number));
             stats.push(RuleStats { api: api.to_owned(), effect, rule: title, checks, skipped });
         }
     }
@@ -169,14 +168,14 @@ pub(super) fn rule_stats(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleSt
 /// Each attribute of each API that a limit may need, and how many requests were denied because it
 /// was missing or could not be used.
 pub(super) fn missing_attributes<'l>(
-    service: &Service,
+    cells: &Cells,
     loaded: &'l LoadedPolicy,
 ) -> impl Iterator<Item = (&'l str, &'l AttributeSlot, u64)> {
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
     let slots = apis.flat_map(|api| api.slots().iter().map(|slot| (api.api(), slot)));
     slots
         .filter(|(_, slot)| slot.slot_use != SlotUse::Text)
-        .map(|(api, slot)| (api, slot, service.cells().sum(|worker| worker.rule(slot.number))))
+        .map(|(api, slot)| (api, slot, cells.sum(|worker| worker.rule(slot.number))))
 }
 
 fn local_stats(local: &LocalStats) -> LocalAnswerStats {

@@ -14,7 +14,7 @@ use super::bodies::{
     RuleStatus, Status, Used,
 };
 use super::stats::{missing_attributes, rule_stats};
-use super::vitals::{Vitals, VitalsSample};
+use super::vitals::{CheckRates, Vitals, VitalsSample};
 
 impl Status {
     pub(super) fn new(service: &Service, vitals: &Vitals) -> Self {
@@ -23,17 +23,18 @@ impl Status {
         let reloads = service.reloads();
         let now = service.now();
         let default_keys_max = default_limit_keys_max(usage.keys_max);
-        let [checks, denials] = vitals.rates(VitalsSample::take(service));
+        let CheckRates { checks, denials } = vitals.rates(VitalsSample::take(service));
 
         let liveness = service.sampler().liveness();
-        let missing = missing_attributes(service, &loaded).filter_map(|(api, slot, denials)| {
-            let last = service.denials().last_missing(slot.number).filter(|_| denials > 0)?;
-            let age_seconds = now.time.since(last).get() as f64 / 1e9;
-            let api = api.to_owned();
-            let attribute = slot.name.to_string();
-            let invalid = service.denials().attributes.invalid(slot.number).min(denials);
-            Some(MissingAttribute { api, attribute, denials, invalid, age_seconds })
-        });
+        let missing =
+            missing_attributes(service.cells(), &loaded).filter_map(|(api, slot, denials)| {
+                let last = service.denials().last_missing(slot.number).filter(|_| denials > 0)?;
+                let age_seconds = now.time.since(last).get() as f64 / 1e9;
+                let api = api.to_owned();
+                let attribute = slot.name.to_string();
+                let invalid = service.denials().attributes.invalid(slot.number).min(denials);
+                Some(MissingAttribute { api, attribute, denials, invalid, age_seconds })
+            });
 
         let memory = service.memory().stats();
         let binary = service.connections(Protocol::Binary);
@@ -134,7 +135,7 @@ fn unasked_apis(service: &Service, loaded: &LoadedPolicy) -> Option<String> {
 }
 
 fn rules(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleStatus> {
-    let rules = rule_stats(service, loaded).into_iter().map(|rule| RuleStatus {
+    let rules = rule_stats(service.cells(), loaded).into_iter().map(|rule| RuleStatus {
         api: rule.api,
         name: rule.rule,
         effect: rule.effect.to_owned(),

@@ -9,9 +9,9 @@ use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_policy::{Handle, Limit, Mode, Policy, Rights, Subject};
 use tollkeeper_service::observe::activity::{
-    HISTORY_SECONDS, Load, Lookback, NodeReport, Offender, Ranking, Rates, Survey,
+    HISTORY_SECONDS, Load, Lookback, NodeReport, Offender, Ranking, Rates, Survey, Surveys,
 };
-use tollkeeper_service::{Core, MemberStatus, RedisLimiter, Service};
+use tollkeeper_service::{Core, MemberStatus, RedisLimiter};
 
 use super::bodies::{LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
 use super::input::{deserialize, wrong};
@@ -50,7 +50,7 @@ impl TopReport {
         let selected = Selected::new(port, request, &loaded.policy, query);
         let only = query.limit_ids(&selected.limits, &selected.projects)?;
 
-        let offenders = |ranking| offenders_of(service, query.span, ranking, &only);
+        let offenders = |ranking| offenders_of(service.surveys(), query.span, ranking, &only);
         let (memory, reports, denied, nearest) = tokio::join!(
             service.surveys().memory_report(&loaded.policy),
             service.surveys().reports(),
@@ -192,14 +192,14 @@ impl TopQuery {
 
 /// The offenders of these limits together. `None` stands for all limits.
 async fn offenders_of(
-    service: &Service,
+    surveys: Surveys<'_>,
     span: Lookback,
     ranking: Ranking,
     limits: &[Option<LimitId>],
 ) -> Survey<Vec<Offender>> {
     let mut all = Survey { found: Vec::new(), silent: Vec::new() };
     for limit in limits {
-        let Survey { found, silent } = service.surveys().offenders(span, ranking, *limit).await;
+        let Survey { found, silent } = surveys.offenders(span, ranking, *limit).await;
         all.found.extend(found);
         all.silent.extend(silent);
     }

@@ -23,7 +23,8 @@ const SAMPLES_MAX: usize = 2 * RATE_WINDOW.as_secs() as usize;
 /// Collects the node's rates and clock offset.
 pub struct Vitals {
     wall_offset_nanos: AtomicI64,
-    /// Whether the node still replays its log. Whoever acquires `false` sees what was replayed.
+    /// Whether the node still replays its log. A thread that loads `false` with `Acquire` also sees
+    /// the state that was replayed.
     pub is_replaying: AtomicBool,
     /// Whether the ports for clients are open.
     pub is_serving: AtomicBool,
@@ -32,7 +33,7 @@ pub struct Vitals {
     samples: Mutex<VecDeque<VitalsSample>>,
 }
 
-/// Totals at one time.
+/// The counts of checks at one time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct VitalsSample {
     /// The service's uptime.
@@ -41,8 +42,15 @@ pub(super) struct VitalsSample {
     pub(super) denials: u64,
 }
 
+/// Checks and denials so far, each with its rate over the last [`RATE_WINDOW`].
+#[derive(Debug, PartialEq)]
+pub(super) struct CheckRates {
+    pub(super) checks: CountAndRate,
+    pub(super) denials: CountAndRate,
+}
+
 impl Vitals {
-    /// Begins with a service that starts now. `port_access` is the port's.
+    /// Begins with a service that starts now. `port_access` is that of the admin port.
     pub fn start(service: &Service, port_access: Arc<PortAccess>) -> Self {
         let sample = VitalsSample::take(service);
         Self {
@@ -54,7 +62,7 @@ impl Vitals {
         }
     }
 
-    /// Keeps a sample of the totals, and how far the system's wall clock is ahead of the service's.
+    /// Keeps a sample of the counts, and how far the system's wall clock is ahead of the service's.
     pub fn observe(&self, service: &Service, wall_offset_nanos: i64) {
         self.wall_offset_nanos.store(wall_offset_nanos, Ordering::Relaxed);
         let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
@@ -71,15 +79,14 @@ impl Vitals {
         self.wall_offset_nanos.load(Ordering::Relaxed)
     }
 
-    /// Checks and denials so far, each with its rate over the last [`RATE_WINDOW`].
-    pub(super) fn rates(&self, now: VitalsSample) -> [CountAndRate; 2] {
+    pub(super) fn rates(&self, now: VitalsSample) -> CheckRates {
         let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         rates(&samples, now)
     }
 }
 
 impl VitalsSample {
-    /// The totals now. Checks of inline limits are counted with their limits, all others with their
+    /// The counts now. Checks of inline limits are counted with their limits, all others with their
     /// APIs.
     pub(super) fn take(service: &Service) -> Self {
         let cells = service.cells();
@@ -111,14 +118,14 @@ fn add(samples: &mut VecDeque<VitalsSample>, sample: VitalsSample) {
     }
 }
 
-fn rates(samples: &VecDeque<VitalsSample>, now: VitalsSample) -> [CountAndRate; 2] {
+fn rates(samples: &VecDeque<VitalsSample>, now: VitalsSample) -> CheckRates {
     let first = samples.front().copied().unwrap_or(now);
     let seconds = now.at.since(first.at).get() as f64 / 1e9;
     let rate = |now: u64, then: u64| CountAndRate {
         total: now,
         per_second: if seconds > 0.0 { now.saturating_sub(then) as f64 / seconds } else { 0.0 },
     };
-    [rate(now.checks, first.checks), rate(now.denials, first.denials)]
+    CheckRates { checks: rate(now.checks, first.checks), denials: rate(now.denials, first.denials) }
 }
 
 #[cfg(test)]
@@ -136,8 +143,11 @@ mod tests {
     #[test]
     fn a_rate_is_that_of_the_last_ten_seconds() {
         let mut samples = VecDeque::from([at(0, 0)]);
-        assert_eq!(rates(&samples, at(0, 0))[0], CountAndRate { total: 0, per_second: 0.0 });
-        assert_eq!(rates(&samples, at(500, 50))[0], CountAndRate { total: 50, per_second: 100.0 });
+        assert_eq!(rates(&samples, at(0, 0)).checks, CountAndRate { total: 0, per_second: 0.0 });
+        assert_eq!(
+            rates(&samples, at(500, 50)).checks,
+            CountAndRate { total: 50, per_second: 100.0 }
+        );
         // 100 a second for 20 s, then 1,000 a second for 10 s.
         for second in 1..=20 {
             add(&mut samples, at(second * 1000, second * 100));
@@ -147,10 +157,10 @@ mod tests {
         }
         assert_eq!(
             rates(&samples, at(30_000, 12_000)),
-            [
-                CountAndRate { total: 12_000, per_second: 1000.0 },
-                CountAndRate { total: 1200, per_second: 100.0 }
-            ]
+            CheckRates {
+                checks: CountAndRate { total: 12_000, per_second: 1000.0 },
+                denials: CountAndRate { total: 1200, per_second: 100.0 }
+            }
         );
     }
 

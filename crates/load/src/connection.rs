@@ -54,7 +54,7 @@ pub(super) struct LoadConnection<S, P> {
     /// For each call in flight, from when its latency counts.
     due_at: Vec<Option<Instant>>,
     /// The calls that are not in flight.
-    free: Vec<u64>,
+    idle_calls: Vec<u64>,
     input: Vec<u8>,
     out: Vec<u8>,
 }
@@ -69,7 +69,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
             is_zipf: load.is_zipf,
             random: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1,
             due_at: vec![None; in_flight],
-            free: (0..in_flight as u64).collect(),
+            idle_calls: (0..in_flight as u64).collect(),
             input: Vec::with_capacity(ANSWER_BYTES_MAX),
             out: Vec::new(),
         }
@@ -79,7 +79,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
     pub(super) async fn run(mut self, run: Rc<LoadRun>) -> io::Result<()> {
         loop {
             let now = Instant::now();
-            while !self.free.is_empty()
+            while !self.idle_calls.is_empty()
                 && let Some(due_at) = run.pacer.try_take(now)
             {
                 self.push_check(due_at);
@@ -91,11 +91,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
                 self.out.clear();
             }
 
-            let has_capacity = !self.free.is_empty();
-            let is_waiting = self.free.len() < self.due_at.len();
+            let may_send = !self.idle_calls.is_empty();
+            let is_waiting = self.idle_calls.len() < self.due_at.len();
             tokio::select! {
                 biased;
-                Some(due_at) = run.pacer.take(), if has_capacity => self.push_check(due_at),
+                Some(due_at) = run.pacer.take(), if may_send => self.push_check(due_at),
                 read = self.stream.read_buf(&mut self.input), if is_waiting => {
                     if read? == 0 {
                         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -108,7 +108,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
     }
 
     fn push_check(&mut self, due_at: Instant) {
-        let call = self.free.pop().expect("a check is taken only if there is room");
+        let call = self.idle_calls.pop().expect("a check is taken only if there is room");
         self.due_at[call as usize] = Some(due_at);
         let key = self.next_key();
         self.protocol.push_check(call, key, &mut self.out);
@@ -118,7 +118,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
         let now = Instant::now();
         let report = &mut *run.report.borrow_mut();
         let mut bytes_read = 0;
-        let free_before = self.free.len();
+        let idle_before = self.idle_calls.len();
 
         while let Some((answer, bytes)) =
             self.protocol.next_answer(&self.input[bytes_read..], &mut self.out)?
@@ -136,10 +136,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin, P: LoadProtocol> LoadConnection<S, P> {
 
             *count += 1;
             report.latency.saturating_record((now - due_at).as_nanos() as u64);
-            self.free.push(call);
+            self.idle_calls.push(call);
         }
 
-        run.progress.answered.fetch_add((self.free.len() - free_before) as u64, Ordering::Relaxed);
+        run.progress
+            .answered
+            .fetch_add((self.idle_calls.len() - idle_before) as u64, Ordering::Relaxed);
         self.input.drain(..bytes_read);
         if self.input.len() >= ANSWER_BYTES_MAX {
             return Err(io::Error::other("the server's answer is too long"));

@@ -1,4 +1,5 @@
-//! When each check of an open loop is due. It reads no clock, and knows nothing of answers.
+//! When each check of a load with a fixed rate is due. It reads no clock, and knows nothing of
+//! answers.
 
 use std::num::NonZeroU64;
 use std::time::Duration;

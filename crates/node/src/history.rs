@@ -24,7 +24,7 @@ use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
 use tollkeeper_service::Service;
 use tollkeeper_service::observe::denial_spans::{
-    Asked, HistoryAnswer, NamedCause, Pending, StoreQuery, Sums,
+    Asked, HistoryAnswer, NamedCause, Pending, StoreQuery, Sums, Tallies,
 };
 
 use crate::config::Config;
@@ -118,7 +118,7 @@ impl Keeper {
             self.service.denial_spans().collect(
                 &self.service.loaded().policy,
                 &mut self.pending,
-                is_due,
+                if is_due { Tallies::All } else { Tallies::Urgent },
             );
             if is_due || self.pending.is_urgent() {
                 self.write();
@@ -132,7 +132,11 @@ impl Keeper {
             }
         }
 
-        self.service.denial_spans().collect(&self.service.loaded().policy, &mut self.pending, true);
+        self.service.denial_spans().collect(
+            &self.service.loaded().policy,
+            &mut self.pending,
+            Tallies::All,
+        );
         self.write();
     }
 
@@ -144,7 +148,7 @@ impl Keeper {
         self.service.denial_spans().collect(
             &self.service.loaded().policy,
             &mut self.pending,
-            false,
+            Tallies::Urgent,
         );
         if self.pending.is_urgent() {
             self.write();

@@ -65,7 +65,9 @@ use tollkeeper_service::{Core, LoadedPolicy, Service};
 use crate::config::Config;
 
 pub use allocator::Allocator;
-pub use cluster::inspect::{Commands, EachLine, Inspected, Inspection, LimitTotals, Line, inspect};
+pub use cluster::inspect::{
+    Commands, EachLine, IncompleteRecord, Inspected, Inspection, LimitTotals, Line, inspect,
+};
 pub use cluster::recover::{NewInstance, Successor, records_of_backup, recover, restore_backup};
 pub use host::ServiceHost;
 pub use policy_files::{load_policy, read_policy, read_text};

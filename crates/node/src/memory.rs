@@ -13,7 +13,7 @@ use tollkeeper_disk::DataDirectory;
 use tollkeeper_platform::clock::ticks;
 use tollkeeper_platform::logging;
 use tollkeeper_service::Service;
-use tollkeeper_service::budget::{Plan, megabytes};
+use tollkeeper_service::budget::{Plan, Topology, megabytes};
 
 use crate::config::{Config, KEYS_MAX};
 
@@ -88,7 +88,8 @@ impl Budget {
         threads: u64,
         is_cluster: bool,
     ) -> Result<Self, BudgetTooLow> {
-        let least = Plan::least(threads, is_cluster).total;
+        let topology = if is_cluster { Topology::Cluster } else { Topology::SingleNode };
+        let least = Plan::least(threads, topology).total;
         if let Some(bytes) = setting.filter(|bytes| *bytes < least) {
             return Err(BudgetTooLow { bytes, bytes_min: least });
         }
@@ -124,7 +125,7 @@ impl Budget {
             _ => None,
         };
 
-        let plan = Plan::divide(total.clamp(least, BUDGET_BYTES_MAX), threads, is_cluster);
+        let plan = Plan::divide(total.clamp(least, BUDGET_BYTES_MAX), threads, topology);
         Ok(Self { plan, source, warning, ceiling: ceiling.cloned() })
     }
 

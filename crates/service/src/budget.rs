@@ -74,16 +74,28 @@ pub struct Plan {
     pub is_cluster: bool,
 }
 
+/// Whether a node runs alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Topology {
+    /// It is in no cluster.
+    SingleNode,
+    /// It is in a cluster, and so needs memory for the log too.
+    Cluster,
+}
+
 impl Plan {
     /// Divides `total` bytes for a node whose frontends have `threads` threads.
-    pub fn divide(total: u64, threads: u64, is_cluster: bool) -> Self {
-        let part = |divisor: u64, mebibytes_max: u64| (total / divisor).min(mebibytes_max << 20);
-        let log_cache = if is_cluster { part(32, 64) } else { 0 };
-        let raft = if is_cluster { RAFT_BYTES + part(16, 256) } else { 0 };
-        let private = part(128, 64);
+    pub fn divide(total: u64, threads: u64, topology: Topology) -> Self {
+        let is_cluster = topology == Topology::Cluster;
+        // For example, `fraction(32, 64)` is a 32nd of the total, but at most 64 MiB.
+        let fraction =
+            |divisor: u64, mebibytes_max: u64| (total / divisor).min(mebibytes_max << 20);
+        let log_cache = if is_cluster { fraction(32, 64) } else { 0 };
+        let raft = if is_cluster { RAFT_BYTES + fraction(16, 256) } else { 0 };
+        let private = fraction(128, 64);
         let fixed = PROGRAM_BYTES + threads * THREAD_BYTES + private + log_cache + raft;
         let connections = total / 8;
-        let buffers = part(24, 1024);
+        let buffers = fraction(24, 1024);
 
         // `buffers` counts twice: once for clients, and once for the admin port.
         let left = total.saturating_sub(fixed + connections + 2 * buffers);
@@ -93,10 +105,10 @@ impl Plan {
     }
 
     /// The smallest plan that works, in whole megabytes.
-    pub fn least(threads: u64, is_cluster: bool) -> Self {
-        let mut plan = Self::divide(0, threads, is_cluster);
+    pub fn least(threads: u64, topology: Topology) -> Self {
+        let mut plan = Self::divide(0, threads, topology);
         while plan.state < STATE_BYTES_MIN {
-            plan = Self::divide(plan.total + 1_000_000, threads, is_cluster);
+            plan = Self::divide(plan.total + 1_000_000, threads, topology);
         }
         plan
     }

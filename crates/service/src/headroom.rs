@@ -90,7 +90,7 @@ pub(crate) fn keep_totals(
 ) {
     let seconds = |span: Nanos| (span.get() / SECOND) as u32;
     let ending = ending_series(state, policy);
-    let kept = policy.api_limits().filter_map(|(api, limit)| {
+    let with_totals = policy.api_limits().filter_map(|(api, limit)| {
         let series = Series {
             api: api.api().to_owned(),
             limit: limit.qualified_name(),
@@ -114,7 +114,7 @@ pub(crate) fn keep_totals(
             charged_since: (was_charged(limit.id) || may_be_renamed).then_some(opened_at),
         })
     });
-    state.totals().keep(kept.collect(), seconds_of(now));
+    state.totals().keep(with_totals.collect(), seconds_of(now));
 
     let strict = policy.api_limits().filter(|(_, limit)| is_strict(limit));
     state.totals().set_strict(&strict.map(|(_, limit)| limit.id).collect());

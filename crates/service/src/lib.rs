@@ -92,7 +92,7 @@ pub use observe::cluster_status::{ClusterCounts, ClusterStatus, MemberStatus};
 pub use observe::denial_log::{
     AdviceTopic, Cause, Denial, DenialLog, DeniedBy, DueDenial, LogEvent,
 };
-pub use observe::notices::{Notice, Notices};
+pub use observe::notices::{Notice, NoticeCounts, Notices};
 pub use observe::unserved::{LEFT_EARLY, Unserved, UnservedCause, UnservedLine};
 pub use operator::audit_text::perhaps;
 pub use operator::change_queue::{

@@ -150,8 +150,10 @@ fn is_revoked(row: &mut Row<'_>) -> Result<bool, RecordError> {
 /// Orders the grants, and puts the debt on one, so that an import arrives at the same balance.
 ///
 /// An imported grant is open until its revocation. So revoked ones come first, where they neither
-/// exceed the maximum of open grants nor pay the debt, which comes last. If no grant is used up, no
-/// `used` can carry the debt. Then that is returned, for the column `debt`.
+/// exceed the maximum of open grants nor pay the debt, which comes last.
+///
+/// The debt is added to the `used` of a grant that is used up: a grant of 100 and a debt of 30 give
+/// a `used` of 130. If there is no such grant, the debt is returned, for the column `debt`.
 fn prepare_for_import(statement: &mut CreditStatement) -> Option<u64> {
     let CreditStatement { grants, debt, hash, .. } = statement;
     grants.sort_by_key(|grant| grant.revoked_at.is_none());

@@ -61,15 +61,22 @@ struct FirstClaim {
 /// A row contradicts the one in this line.
 struct Contradicts(u32);
 
+/// Whether an earlier row has said the same.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mention {
+    First,
+    Repeat,
+}
+
 impl Claims {
-    /// Returns whether this is the first row about the `id`.
-    fn claim(&mut self, id: &str, line: u64, content: u64) -> Result<bool, Contradicts> {
+    /// Notes what the row in this line says about an `id`. `content` is a digest of that.
+    fn claim(&mut self, id: &str, line: u64, content: u64) -> Result<Mention, Contradicts> {
         match self.0.entry(digest(id)) {
             Entry::Vacant(entry) => {
                 entry.insert(FirstClaim { line: line as u32, content: content as u32 });
-                Ok(true)
+                Ok(Mention::First)
             }
-            Entry::Occupied(first) if first.get().content == content as u32 => Ok(false),
+            Entry::Occupied(first) if first.get().content == content as u32 => Ok(Mention::Repeat),
             Entry::Occupied(first) => Err(Contradicts(first.get().line)),
         }
     }
@@ -188,20 +195,20 @@ impl<'c> Plan<'c> {
             return Ok(());
         };
 
-        let is_first = self
+        let of_record = self
             .records
             .claim(id, line, record.content)
             .map_err(|Contradicts(first)| Contradiction::Record { first, noun })?;
 
         let account = outcome.account_id.as_ref().unwrap_or(id);
-        let is_first_tier = record.tier.map(|tier| self.tiers.claim(account, line, tier));
-        let is_first_tier = is_first_tier
-            .transpose()
-            .map_err(|Contradicts(first)| Contradiction::Tier { first })?;
+        let of_tier = record.tier.map(|tier| self.tiers.claim(account, line, tier));
+        let of_tier =
+            of_tier.transpose().map_err(|Contradicts(first)| Contradiction::Tier { first })?;
 
+        let says_something_new = of_record == Mention::First || of_tier == Some(Mention::First);
         match outcome.effect {
-            Effect::Changed if is_first || is_first_tier == Some(true) => self.changed += 1,
-            _ if !is_first => self.repeated += 1,
+            Effect::Changed if says_something_new => self.changed += 1,
+            _ if of_record == Mention::Repeat => self.repeated += 1,
             Effect::Added => self.added += 1,
             _ => self.unchanged += 1,
         }

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::admin::bodies::{BATCH_BYTES_MAX, BatchGrowth, BatchReport};
-use crate::cli::http::kept::KeptClient;
+use crate::cli::http::retrying::RetryingClient;
 use crate::cli::http::{AdminClient, AdminError};
 
 /// The most rows that one request sends or lists.
@@ -36,7 +36,7 @@ pub(in crate::cli) enum ServerError {
 /// The server, and the route of one kind of record.
 pub(in crate::cli) struct BatchClient<'n> {
     node: &'n AdminClient,
-    client: KeptClient<'n>,
+    client: RetryingClient<'n>,
     path: &'static str,
 }
 
@@ -75,7 +75,7 @@ impl Batch {
 
 impl<'n> BatchClient<'n> {
     pub(super) fn new(node: &'n AdminClient, path: &'static str) -> Result<Self, ServerError> {
-        let client = KeptClient::new(node).map_err(|error| classify(node, error))?;
+        let client = RetryingClient::new(node).map_err(|error| classify(node, error))?;
         Ok(Self { node, client, path })
     }
 

@@ -111,9 +111,9 @@ impl Prepare {
 fn change(old: &Revision, new: &Revision, policy: Option<String>) -> Result<(), ChartError> {
     let is_alone = old.pods.len() == 1;
     let restarts = old.file(TEMPLATE)? != new.file(TEMPLATE)?;
-    let is_closed = |seat: &u64| new.pods.iter().all(|pod| pod.seat != Some(*seat));
-    let closed: Vec<u64> = old.pods.iter().filter_map(|pod| pod.seat).filter(is_closed).collect();
-    if !is_alone && (restarts || !closed.is_empty()) {
+    let must_leave = |seat: &u64| new.pods.iter().all(|pod| pod.seat != Some(*seat));
+    let vacated: Vec<u64> = old.pods.iter().filter_map(|pod| pod.seat).filter(must_leave).collect();
+    if !is_alone && (restarts || !vacated.is_empty()) {
         within(READY_TIME_MAX, || check_majority(old, new, restarts))?;
     }
 
@@ -125,8 +125,8 @@ fn change(old: &Revision, new: &Revision, policy: Option<String>) -> Result<(), 
         within(CHANGE_TIME_MAX, || policy::apply(old, &text))?;
     }
 
-    for seat in &closed {
-        within(CHANGE_TIME_MAX, || close(old, *seat, &closed))?;
+    for seat in &vacated {
+        within(CHANGE_TIME_MAX, || vacate(old, *seat, &vacated))?;
     }
     Ok(())
 }
@@ -159,19 +159,20 @@ fn keeps_majority(ready: &[bool], staying: usize, restarts: bool) -> bool {
     count(ready) > staying / 2 && restarted.all(|pod| others(pod) > ready.len() / 2)
 }
 
-/// Removes the nodes on one of the `closed` seats.
-fn close(old: &Revision, seat: u64, closed: &[u64]) -> Result<(), ChartError> {
+/// Removes the nodes on one of the `vacated` seats.
+fn vacate(old: &Revision, seat: u64, vacated: &[u64]) -> Result<(), ChartError> {
     let (leader, status) = old.leader()?;
-    let is_closed = |node: u64| closed.contains(&seat_of(node));
-    if is_closed(status.node) {
-        let mut others = status.nodes.iter().filter(|member| !is_closed(member.node));
+    let must_leave = |node: u64| vacated.contains(&seat_of(node));
+    if must_leave(status.node) {
+        let mut others = status.nodes.iter().filter(|member| !must_leave(member.node));
         let heir = others.find(|member| member.reachable && member.role == "voter");
         leader.post("/v1/cluster/transfer", &json!({ "node": heir.map(|member| member.node) }))?;
         return Err(ChartError::NotYet(format!("{} hands over the leadership", leader.name)));
     }
 
     // Those that are down go first. Otherwise they could be half of the voters that remain.
-    let mut leaving: Vec<_> = status.nodes.iter().filter(|member| is_closed(member.node)).collect();
+    let mut leaving: Vec<_> =
+        status.nodes.iter().filter(|member| must_leave(member.node)).collect();
     leaving.retain(|member| !member.reachable || seat_of(member.node) == seat);
     leaving.cold_sort_by_key(|member| member.reachable);
     for member in leaving {

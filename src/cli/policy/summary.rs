@@ -105,7 +105,7 @@ fn header_for(api: &Handle, slot: &AttributeSlot) -> String {
 
 /// The lines below the summary of an API.
 fn details(api: &Handle) -> String {
-    [attributes(api), guessed_customer(api), left_on_log(api), kept(api), payments(api)].concat()
+    [attributes(api), guessed_customer(api), left_on_log(api), totals(api), payments(api)].concat()
 }
 
 /// The attributes of an API as a table, or nothing if it reads none.
@@ -168,7 +168,7 @@ fn memory(policy: &Policy, customers: u32) -> Option<String> {
 }
 
 /// What the totals of an API's limits cost, or nothing.
-fn kept(api: &Handle) -> String {
+fn totals(api: &Handle) -> String {
     let mut text = String::new();
     for limit in api.limits() {
         if let Some(KeptSize { totals, bytes }) =

@@ -12,7 +12,7 @@ use crate::engine::cold_sort::ColdSort;
 
 use super::error::Error;
 use super::layout::Layout;
-use super::read::{Miss, Reading, Redirection, Value, read_keys};
+use super::read::{Miss, Reading, Redirection, SlotRole, Value, read_keys};
 use super::server::{Dialer, Server};
 use super::tally::{Key, KeyTally, Outcome};
 use super::target::{self, NAME_BYTES_MAX, Refusal, Target};
@@ -27,15 +27,22 @@ const RETRIES_MAX: u32 = 8;
 const RETRIES_WITHOUT_PAUSE: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// The most keys of a slot among which a stranded key is searched.
+/// The most keys of a slot among which [`is_stranded`] searches.
 const SLOT_KEYS_MAX: &[u8] = b"100000";
 
 /// What the user wants copied, and how.
 pub(super) struct CopyOptions {
     pub(super) database: Option<u32>,
     pub(super) pattern: String,
-    pub(super) is_dry_run: bool,
+    pub(super) mode: CopyMode,
     pub(super) keeps_existing: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CopyMode {
+    Write,
+    /// Keys are read and counted, but not written.
+    DryRun,
 }
 
 pub(super) struct Copier {
@@ -73,7 +80,7 @@ impl Copier {
         let endpoint = server.client.route.endpoint.to_string();
         let listed = server.info.databases();
         if listed.is_none() && self.options.database.is_none() {
-            self.tally.gaps.insert(format!(
+            self.tally.unscanned.insert(format!(
                 "{endpoint} does not list its databases, so only database 0 was read; name the \
                  database in the address"
             ));
@@ -151,7 +158,7 @@ impl Copier {
     fn copy_keys(&mut self, sources: &mut Sources<'_>, keys: &[Key<'_>]) -> Result<(), Error> {
         let wanted = self.choose(keys)?;
         let names: Vec<&[u8]> = wanted.iter().map(|wanted| wanted.key.name).collect();
-        let readings = read_keys(sources.scanned, &names, false)?;
+        let readings = read_keys(sources.scanned, &names, SlotRole::Owner)?;
         assert_eq!(readings.len(), wanted.len(), "each key has a reading");
 
         let mut values = Vec::new();
@@ -197,7 +204,9 @@ impl Copier {
         for (key, answer) in keys.into_iter().zip(answers) {
             match answer {
                 Err(Refusal(why)) => self.tally.record(key, Outcome::Failed(why)),
-                Ok(true) if self.options.keeps_existing => self.tally.record(key, Outcome::Kept),
+                Ok(true) if self.options.keeps_existing => {
+                    self.tally.record(key, Outcome::SkippedExisting)
+                }
                 Ok(exists) => wanted.push(Wanted { key, exists }),
             }
         }
@@ -212,7 +221,9 @@ impl Copier {
         mut miss: Miss,
     ) -> Result<Reading, Error> {
         let moved_slot = match &miss {
-            Miss::Redirected(redirection) if !redirection.is_ask => Some(redirection.slot),
+            Miss::Redirected(redirection) if redirection.role == SlotRole::Owner => {
+                Some(redirection.slot)
+            }
             _ => None,
         };
         for retry in 0..RETRIES_MAX {
@@ -221,7 +232,7 @@ impl Copier {
             }
             let reading = match (&miss, sources.layout) {
                 (Miss::Temporary(_), _) => {
-                    read_keys(sources.scanned, &[key.name], false)?.remove(0)
+                    read_keys(sources.scanned, &[key.name], SlotRole::Owner)?.remove(0)
                 }
                 (Miss::Redirected(redirection), Some(layout)) => {
                     let followed = self.follow(&mut sources.others, layout, key, redirection);
@@ -255,7 +266,7 @@ impl Copier {
         key: Key<'_>,
         redirection: &Redirection,
     ) -> Result<Reading, Error> {
-        let Redirection { host, port, is_ask, .. } = redirection;
+        let Redirection { host, port, role, .. } = redirection;
         let server = match others.entry((host.clone(), *port)) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => {
@@ -264,14 +275,14 @@ impl Copier {
             }
         };
         server.client.select(key.database)?;
-        Ok(read_keys(server, &[key.name], *is_ask)?.remove(0))
+        Ok(read_keys(server, &[key.name], *role)?.remove(0))
     }
 
     fn write(&mut self, values: Vec<(Wanted<'_>, Value)>) -> Result<(), Error> {
         let mut small = Vec::new();
         for (wanted, value) in values {
             let refusal = target::too_large(wanted.key.name, &value);
-            if refusal.is_some() || self.options.is_dry_run {
+            if refusal.is_some() || self.options.mode == CopyMode::DryRun {
                 self.record_write(wanted, refusal);
             } else if target::is_small(&value) {
                 small.push((wanted, value));

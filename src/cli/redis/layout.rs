@@ -1,4 +1,5 @@
-//! Finds the masters of a cluster, and their slots.
+//! Finds the masters of a Redis cluster, and their slots. Redis hashes each key to one of
+//! [`SLOTS`] slots, and one master owns each slot.
 //!
 //! Each master is asked about itself. What it says about others may be old, and only tells where
 //! they are.
@@ -29,8 +30,15 @@ pub(super) struct Node {
     has_failed: bool,
     epoch: u64,
     slots: Vec<RangeInclusive<usize>>,
-    /// The slots that it gives away or takes over, each with the id of the other node.
-    migrations: Vec<(usize, String)>,
+    migrations: Vec<Migration>,
+}
+
+/// A slot that a node gives away or takes over. Meanwhile, both nodes may have keys of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Migration {
+    slot: usize,
+    /// The id of the other node.
+    partner: String,
 }
 
 impl Node {
@@ -54,18 +62,24 @@ impl Node {
             ..Self::default()
         };
 
+        // `0-5` and `9` are its slots. `[9->-ID]` is leaving, and `[9-<-ID]` is arriving.
         let slot = |text: &str| text.parse().ok().filter(|slot| *slot < SLOTS);
         for word in slots {
             if let Some(migration) = word.strip_prefix('[') {
                 let migration = migration.strip_suffix(']')?;
                 let (number, other) = migration.split_once("->-").or(migration.split_once("-<-"))?;
-                node.migrations.push((slot(number)?, other.to_owned()));
+                node.migrations.push(Migration { slot: slot(number)?, partner: other.to_owned() });
             } else {
                 let (first, last) = word.split_once('-').unwrap_or((word, word));
                 node.slots.push(slot(first)?..=slot(last)?);
             }
         }
         Some(node)
+    }
+
+    /// Whether it has failed, and a replica has taken over its slots.
+    fn is_replaced(&self) -> bool {
+        self.has_failed && self.slots.is_empty()
     }
 }
 
@@ -75,15 +89,24 @@ pub(super) struct Master {
     pub(super) route: Route,
 }
 
-/// A master's word that it may have keys of a slot.
+/// A master's statement that it may have keys of a slot.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Claim {
     pub(super) node: String,
     /// A master raises its epoch when it takes a slot over. So a slot that has left and come back
     /// has another claim.
     epoch: u64,
-    /// The other node of a migration. `None`: the master owns the slot.
-    partner: Option<String>,
+    basis: ClaimBasis,
+}
+
+/// Why a master may have keys of a slot.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum ClaimBasis {
+    Owner,
+    /// The slot moves between this master and the node with the id `partner`.
+    Migration {
+        partner: String,
+    },
 }
 
 /// The cluster at one time.
@@ -122,12 +145,23 @@ impl Layout {
         Self::explore(self.first.clone(), known.collect(), dialer)
     }
 
-    /// Whether each node that may have keys of the slot has answered.
-    pub(super) fn covers(&self, slot: usize) -> bool {
-        let claims = &self.claims[slot];
-        let has_answered = |id: &String| self.masters.iter().any(|master| master.node.id == *id);
-        claims.iter().any(|claim| claim.partner.is_none())
-            && claims.iter().filter_map(|claim| claim.partner.as_ref()).all(has_answered)
+    /// Whether each node that may have keys of the slot has answered: its owner, and both ends of
+    /// any migration. If A says that the slot moves to B, and B is silent, keys may be out of
+    /// reach.
+    pub(super) fn reaches_all_keys_of(&self, slot: usize) -> bool {
+        let mut has_owner = false;
+        for claim in &self.claims[slot] {
+            match &claim.basis {
+                ClaimBasis::Owner => has_owner = true,
+                ClaimBasis::Migration { partner } if self.has_answered(partner) => {}
+                ClaimBasis::Migration { .. } => return false,
+            }
+        }
+        has_owner
+    }
+
+    fn has_answered(&self, id: &str) -> bool {
+        self.masters.iter().any(|master| master.node.id == id)
     }
 
     /// The routes to the node that a redirection names.
@@ -138,6 +172,7 @@ impl Layout {
         known.map_or_else(|| dialer.routes(&[host], port), |master| vec![master.route.clone()])
     }
 
+    /// Asks these nodes, and then each further master that an answer names.
     fn explore(first: Contact, others: Vec<Contact>, dialer: &mut Dialer) -> Self {
         let mut known = HashSet::new();
         let mut is_new =
@@ -168,12 +203,12 @@ impl Layout {
 
     fn add(&mut self, master: Master) {
         let node = &master.node;
-        let claim = |partner| Claim { node: node.id.clone(), epoch: node.epoch, partner };
+        let claim = |basis| Claim { node: node.id.clone(), epoch: node.epoch, basis };
         for slot in node.slots.iter().cloned().flatten() {
-            self.claims[slot].push(claim(None));
+            self.claims[slot].push(claim(ClaimBasis::Owner));
         }
-        for (slot, partner) in &node.migrations {
-            self.claims[*slot].push(claim(Some(partner.clone())));
+        for Migration { slot, partner } in &node.migrations {
+            self.claims[*slot].push(claim(ClaimBasis::Migration { partner: partner.clone() }));
         }
         self.masters.push(master);
     }
@@ -181,7 +216,7 @@ impl Layout {
 
 /// The masters among some nodes, without those that a replica has replaced.
 fn to_ask(mut nodes: Vec<Node>, dialer: &Dialer) -> Vec<Contact> {
-    nodes.retain(|node| node.is_master && !(node.has_failed && node.slots.is_empty()));
+    nodes.retain(|node| node.is_master && !node.is_replaced());
     let with_routes = nodes.into_iter().map(|node| {
         let routes = dialer.routes(&[&node.hostname, &node.ip], node.port);
         Contact { id: node.id, routes }
@@ -227,7 +262,10 @@ mod tests {
             has_failed: false,
             epoch: 3,
             slots: vec![0..=5, 9..=9],
-            migrations: vec![(9, "b".into()), (16383, "c".into())],
+            migrations: vec![
+                Migration { slot: 9, partner: "b".into() },
+                Migration { slot: 16383, partner: "c".into() },
+            ],
         };
         assert_eq!(Node::parse(line), Some(expected));
         for (right, wrong) in [("16383", "16384"), ("0-5", "0-x"), (":7000", ":"), ("b]", "b")] {

@@ -1,7 +1,8 @@
 //! `tollkeeper redis import`: moves the keys of limiters from Redis to a server.
 //!
 //! It copies everything or fails. Each key that a scan finds gets one outcome in the tally, and
-//! what could not be scanned is a gap there. Only a tally without failures and gaps exits with 0.
+//! the tally also lists what could not be scanned. The command exits with 0 only if everything was
+//! scanned and no key has failed.
 
 mod address;
 mod client;
@@ -34,7 +35,7 @@ use super::text::count;
 use super::{fail, print_lines, succeed};
 
 use address::{Address, Endpoint, REDIS_PORT};
-use copy::{Copier, CopyOptions};
+use copy::{Copier, CopyMode, CopyOptions};
 use error::Error;
 use server::{Dialer, Server};
 use tally::KeyTally;
@@ -146,11 +147,15 @@ impl Import {
         let options = CopyOptions {
             database: address.database,
             pattern: self.pattern.clone(),
-            is_dry_run: self.dry_run,
+            mode: self.mode(),
             keeps_existing: self.keep_existing,
         };
         let bar = self.progress_bar();
         Ok((Copier { options, dialer, target, tally: KeyTally::default(), bar }, server))
+    }
+
+    fn mode(&self) -> CopyMode {
+        if self.dry_run { CopyMode::DryRun } else { CopyMode::Write }
     }
 
     /// The address, with what flags add to it.
@@ -202,7 +207,7 @@ impl Import {
     fn report_stop(&self, mut tally: KeyTally, error: &Error) -> ExitCode {
         warn(&tally);
         if tally.found() > 0 {
-            tally.gaps.insert(error.to_string());
+            tally.unscanned.insert(error.to_string());
             self.print(&tally);
         }
         if tally.copied == 0 || self.dry_run {
@@ -214,7 +219,7 @@ impl Import {
 
     fn print(&self, tally: &KeyTally) {
         let format = if self.json { report::json } else { report::text };
-        succeed(&format(tally, self.dry_run));
+        succeed(&format(tally, self.mode()));
     }
 }
 

@@ -63,9 +63,18 @@ impl Value {
     }
 }
 
+/// What a server is to the slot of a key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SlotRole {
+    /// It serves the key, as far as we know. A reply `MOVED` names such a server.
+    Owner,
+    /// It is taking the slot over, and serves the key only after `ASKING`. A reply `ASK` names it.
+    Importer,
+}
+
 /// A reply `MOVED` or `ASK`.
 pub(super) struct Redirection {
-    pub(super) is_ask: bool,
+    pub(super) role: SlotRole,
     pub(super) slot: u16,
     pub(super) host: String,
     pub(super) port: u16,
@@ -77,7 +86,7 @@ impl Redirection {
         let [kind @ ("MOVED" | "ASK"), slot, address] = words[..] else { return None };
         let (host, port) = address.rsplit_once(':')?;
         Some(Self {
-            is_ask: kind == "ASK",
+            role: if kind == "ASK" { SlotRole::Importer } else { SlotRole::Owner },
             slot: slot.parse().ok()?,
             host: host.trim_matches(['[', ']']).to_owned(),
             port: port.parse().ok()?,
@@ -109,14 +118,13 @@ impl Miss {
 
 pub(super) type Reading = Result<Value, Miss>;
 
-/// Reads keys of the selected database, and returns a reading for each. `is_asked`: a reply `ASK`
-/// has named this server.
+/// Reads keys of the selected database, and returns a reading for each.
 pub(super) fn read_keys(
     server: &mut Server,
     names: &[&[u8]],
-    is_asked: bool,
+    role: SlotRole,
 ) -> Result<Vec<Reading>, Error> {
-    let asking: &[Command<'_>] = if is_asked { &[vec![b"ASKING"]] } else { &[] };
+    let asking: &[Command<'_>] = if role == SlotRole::Importer { &[vec![b"ASKING"]] } else { &[] };
 
     let mut commands = Vec::new();
     for name in names {

@@ -1,47 +1,57 @@
 //! Tells the user what an import has copied, and what it has left out.
+//!
+//! The output has its released names: "kept" for [`KeyTally::skipped_existing`], and "gaps" for
+//! [`KeyTally::unscanned`].
 
 use serde_json::json;
 
 use crate::cli::text::count;
 
+use super::copy::CopyMode;
 use super::tally::KeyTally;
 
-/// The counts, and a line for each key that was not copied.
-pub(super) fn text(tally: &KeyTally, is_dry_run: bool) -> String {
+/// The counts, as in `copied 7 keys · 2 kept`, and a line for each key that was not copied.
+pub(super) fn text(tally: &KeyTally, mode: CopyMode) -> String {
     let failures = tally.failures();
-    let verb = if is_dry_run { "would copy" } else { "copied" };
+    let verb = match mode {
+        CopyMode::Write => "copied",
+        CopyMode::DryRun => "would copy",
+    };
     let mut text = format!("{verb} {}", count(tally.copied, "key"));
-    let others = [
+
+    let further_counts = [
         (tally.replaced, "in place of the server's"),
-        (tally.kept, "kept"),
+        (tally.skipped_existing, "kept"),
         (tally.gone, "expired meanwhile"),
         (failures.len() as u64, "not copied"),
     ];
-    for (keys, what) in others.into_iter().filter(|(keys, _)| *keys > 0) {
+    for (keys, what) in further_counts.into_iter().filter(|(keys, _)| *keys > 0) {
         text.push_str(&format!(" · {keys} {what}"));
     }
+
     for failure in failures {
         text.push_str(&format!("\n  {failure}"));
     }
     text
 }
 
-pub(super) fn json(tally: &KeyTally, is_dry_run: bool) -> String {
+pub(super) fn json(tally: &KeyTally, mode: CopyMode) -> String {
     let failures = tally.failures();
     let other_databases = tally.other_databases().into_iter();
     let other_databases: Vec<_> =
         other_databases.map(|(number, keys)| json!({ "database": number, "keys": keys })).collect();
+
     let object = json!({
-        "dry_run": is_dry_run,
+        "dry_run": mode == CopyMode::DryRun,
         "copied": tally.copied,
         "replaced": tally.replaced,
-        "kept": tally.kept,
+        "kept": tally.skipped_existing,
         "gone": tally.gone,
         "failed": failures.len(),
         "failures": failures,
         "found": tally.found(),
         "complete": tally.is_complete(),
-        "gaps": tally.gaps,
+        "gaps": tally.unscanned,
         "servers": tally.servers.keys().collect::<Vec<_>>(),
         "other_databases": other_databases,
     });
@@ -55,8 +65,8 @@ pub(super) fn warnings(tally: &KeyTally) -> Vec<String> {
         let keys = count(keys, "key");
         lines.push(format!("warning: the address leaves out database {number}, which has {keys}"));
     }
-    for gap in &tally.gaps {
-        lines.push(format!("incomplete: {gap}"));
+    for reason in &tally.unscanned {
+        lines.push(format!("incomplete: {reason}"));
     }
     lines
 }

@@ -22,56 +22,56 @@ const PASSES_MAX: usize = 20;
 const PASS_PAUSE: Duration = Duration::from_millis(250);
 
 /// A slot that is not done.
-struct OpenSlot {
+struct PendingSlot {
     slot: usize,
-    /// In how many passes in a row it lay still.
+    /// In how many passes in a row its masters were scanned, and their claims stayed the same.
     still_passes: u8,
 }
 
 pub(super) fn copy_cluster(copier: &mut Copier, mut layout: Layout) -> Result<(), Error> {
-    let mut open: Vec<OpenSlot> =
-        (0..SLOTS).map(|slot| OpenSlot { slot, still_passes: 0 }).collect();
-    let mut broken = HashMap::new();
+    let mut pending: Vec<PendingSlot> =
+        (0..SLOTS).map(|slot| PendingSlot { slot, still_passes: 0 }).collect();
+    let mut failed_masters = HashMap::new();
 
     for pass in 0..PASSES_MAX {
         if pass > 0 {
             thread::sleep(PASS_PAUSE);
         }
-        let claims = open.iter().flat_map(|OpenSlot { slot, .. }| &layout.claims[*slot]);
+        let claims = pending.iter().flat_map(|PendingSlot { slot, .. }| &layout.claims[*slot]);
         let claimants: HashSet<&str> = claims.map(|claim| claim.node.as_str()).collect();
-        broken = scan(copier, &layout, |id| pass == 0 || claimants.contains(id))?;
+        failed_masters = scan(copier, &layout, |id| pass == 0 || claimants.contains(id))?;
 
         let after = layout.refresh(&mut copier.dialer);
-        let mut uncovered = Vec::new();
-        open.retain_mut(|OpenSlot { slot, still_passes }| {
+        let mut unreachable = Vec::new();
+        pending.retain_mut(|PendingSlot { slot, still_passes }| {
             let claims = &layout.claims[*slot];
-            let is_scanned = claims.iter().all(|claim| !broken.contains_key(&claim.node));
+            let is_scanned = claims.iter().all(|claim| !failed_masters.contains_key(&claim.node));
             let is_still = is_scanned && *claims == after.claims[*slot];
             *still_passes = if is_still { *still_passes + 1 } else { 0 };
 
-            let is_covered = layout.covers(*slot);
-            let passes_needed = if is_covered && claims.len() == 1 { 1 } else { 2 };
+            let is_reachable = layout.reaches_all_keys_of(*slot);
+            let passes_needed = if is_reachable && claims.len() == 1 { 1 } else { 2 };
             let is_done = *still_passes >= passes_needed;
-            if is_done && !is_covered {
-                uncovered.push(*slot);
+            if is_done && !is_reachable {
+                unreachable.push(*slot);
             }
             !is_done
         });
 
-        if !uncovered.is_empty() {
-            let gaps = &mut copier.tally.gaps;
-            gaps.insert(format!("no master answers for the slots {}", ranges(&uncovered)));
-            gaps.extend(after.errors.iter().map(ToString::to_string));
+        if !unreachable.is_empty() {
+            let unscanned = &mut copier.tally.unscanned;
+            unscanned.insert(format!("no master answers for the slots {}", ranges(&unreachable)));
+            unscanned.extend(after.errors.iter().map(ToString::to_string));
         }
-        if open.is_empty() {
+        if pending.is_empty() {
             return Ok(());
         }
         layout = after;
     }
 
-    let slots: Vec<usize> = open.iter().map(|OpenSlot { slot, .. }| *slot).collect();
-    copier.tally.gaps.extend(broken.values().map(ToString::to_string));
-    copier.tally.gaps.insert(format!(
+    let slots: Vec<usize> = pending.iter().map(|PendingSlot { slot, .. }| *slot).collect();
+    copier.tally.unscanned.extend(failed_masters.values().map(ToString::to_string));
+    copier.tally.unscanned.insert(format!(
         "in {PASSES_MAX} scans, the slots {} kept moving or their masters failed; import again \
          when the cluster is at rest",
         ranges(&slots)
@@ -86,28 +86,28 @@ fn scan(
     layout: &Layout,
     is_wanted: impl Fn(&str) -> bool,
 ) -> Result<HashMap<String, Error>, Error> {
-    let mut broken = HashMap::new();
+    let mut failed_masters = HashMap::new();
     for master in layout.masters.iter().filter(|master| is_wanted(&master.node.id)) {
         let server = copier.dialer.open(slice::from_ref(&master.route));
         match server.and_then(|mut server| copier.copy_server(&mut server, Some(layout))) {
             Ok(()) => {}
             Err(error) if error.ends_the_import() => return Err(error),
             Err(error @ Error::Refused { .. }) => {
-                copier.tally.gaps.insert(error.to_string());
+                copier.tally.unscanned.insert(error.to_string());
             }
             Err(error) => {
-                broken.insert(master.node.id.clone(), error);
+                failed_masters.insert(master.node.id.clone(), error);
             }
         }
     }
-    Ok(broken)
+    Ok(failed_masters)
 }
 
 /// Writes ascending numbers as in `0-5, 9`.
 fn ranges(slots: &[usize]) -> String {
-    let runs = slots.chunk_by(|slot, next| slot + 1 == *next).map(|run| match run {
+    let texts = slots.chunk_by(|slot, next| slot + 1 == *next).map(|adjacent| match adjacent {
         [first, .., last] => format!("{first}-{last}"),
-        _ => run[0].to_string(),
+        _ => adjacent[0].to_string(),
     });
-    runs.collect::<Vec<_>>().join(", ")
+    texts.collect::<Vec<_>>().join(", ")
 }

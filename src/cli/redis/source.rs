@@ -43,7 +43,7 @@ pub(super) fn copy_all(copier: &mut Copier, mut server: Server) -> Result<(), Er
     let endpoint = server.client.route.endpoint.clone();
     if !server.info.is_sharded() {
         if server.info.has_lost_its_master() {
-            copier.tally.gaps.insert(format!(
+            copier.tally.unscanned.insert(format!(
                 "{endpoint} is a replica without a link to its master, so its keys may be old or \
                  missing; import the master, or accept that with --only-this-node"
             ));
@@ -54,7 +54,7 @@ pub(super) fn copy_all(copier: &mut Copier, mut server: Server) -> Result<(), Er
     match Layout::read(&mut server.client, &mut copier.dialer) {
         Ok(layout) => shards::copy_cluster(copier, layout),
         Err(error) => {
-            copier.tally.gaps.insert(format!(
+            copier.tally.unscanned.insert(format!(
                 "the other shards of the cluster cannot be found: {error}; import each master with \
                  --only-this-node"
             ));

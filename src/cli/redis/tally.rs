@@ -24,7 +24,7 @@ pub(super) struct Key<'a> {
 
 pub(super) enum Outcome {
     Copied { has_replaced: bool },
-    Kept,
+    SkippedExisting,
     Gone,
     Failed(String),
 }
@@ -33,14 +33,14 @@ pub(super) enum Outcome {
 pub(super) struct KeyTally {
     /// Keys that were copied, or would be.
     pub(super) copied: u64,
-    /// Those of them that the server had already.
+    /// Those of them that the target had already.
     pub(super) replaced: u64,
-    /// Keys that the server had, and has kept.
-    pub(super) kept: u64,
+    /// Keys that the target had already, and that `--keep-existing` leaves alone.
+    pub(super) skipped_existing: u64,
     /// Keys that expired or were deleted meanwhile.
     pub(super) gone: u64,
     /// What could not be scanned, in words. Nobody knows how many keys are missing for that.
-    pub(super) gaps: BTreeSet<String>,
+    pub(super) unscanned: BTreeSet<String>,
     /// The servers that were scanned, with the number of keys in each database that the address
     /// leaves out.
     pub(super) servers: BTreeMap<String, BTreeMap<u32, u64>>,
@@ -65,7 +65,7 @@ impl KeyTally {
                 self.copied += 1;
                 self.replaced += u64::from(has_replaced);
             }
-            Outcome::Kept => self.kept += 1,
+            Outcome::SkippedExisting => self.skipped_existing += 1,
             Outcome::Gone => self.gone += 1,
             Outcome::Failed(why) => {
                 self.failures.insert(fingerprint, describe(key, &why));
@@ -95,7 +95,7 @@ impl KeyTally {
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.failures.is_empty() && self.gaps.is_empty()
+        self.failures.is_empty() && self.unscanned.is_empty()
     }
 
     /// A line for each key that was not copied, sorted.

@@ -81,7 +81,8 @@ impl Target {
         let mut lengths = Vec::new();
         for ((name, value), millis) in keys.iter().zip(&expiries) {
             assert!(is_small(value), "a large key is written in parts");
-            let transaction = transaction(name, value, &value.words, millis.as_deref(), true);
+            let transaction =
+                transaction(name, value, &value.words, millis.as_deref(), WriteMode::Replace);
             lengths.push(transaction.len());
             commands.extend(transaction);
         }
@@ -104,7 +105,8 @@ impl Target {
     ) -> Result<Option<Refusal>, Error> {
         for (number, part) in parts(value).into_iter().enumerate() {
             let millis = millis_left(value);
-            let commands = transaction(name, value, part, millis.as_deref(), number == 0);
+            let mode = if number == 0 { WriteMode::Replace } else { WriteMode::Append };
+            let commands = transaction(name, value, part, millis.as_deref(), mode);
             let Some(Refusal(mut why)) = refusal_in(&self.call_all(&commands)?) else { continue };
             if number > 0 {
                 let deletion = [vec![&b"MULTI"[..]], vec![b"DEL", name], vec![b"EXEC"]];
@@ -170,16 +172,23 @@ fn millis_left(value: &Value) -> Option<String> {
     Some(value.time_left()?.as_millis().max(1).to_string())
 }
 
-/// Writes one part of a key. The first part replaces the key, so a second import doubles nothing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WriteMode {
+    /// The first part of a key replaces it, so a second import doubles nothing.
+    Replace,
+    Append,
+}
+
+/// The commands that write one part of a key.
 fn transaction<'a>(
     name: &'a [u8],
     value: &Value,
     part: &'a [Vec<u8>],
     millis: Option<&'a str>,
-    is_first: bool,
+    mode: WriteMode,
 ) -> Vec<Command<'a>> {
     let mut commands = vec![vec![&b"MULTI"[..]]];
-    if is_first {
+    if mode == WriteMode::Replace {
         commands.push(vec![b"DEL", name]);
     }
 

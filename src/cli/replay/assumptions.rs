@@ -7,28 +7,28 @@ use crate::engine::quota::Kind;
 use crate::policy::Limit;
 
 use super::log::Log;
-use super::run::Run;
+use super::trial::Trial;
 
-/// One note of the report for each assumption. `runs` has the new policy first.
-pub(super) fn notes(runs: &[Run<'_>], log: &Log) -> Vec<String> {
+/// One note of the report for each assumption. `trials` has the new policy first.
+pub(super) fn notes(trials: &[Trial<'_>], log: &Log) -> Vec<String> {
     let mut notes = Vec::new();
-    if runs.iter().any(|run| run.handle.limits().iter().any(Limit::is_prepaid)) {
+    if trials.iter().any(|trial| trial.handle.limits().iter().any(Limit::is_prepaid)) {
         let note = "Prepaid balances are empty in a replay. The next link pays in their place, or \
                     the request is denied.";
         notes.push(note.to_owned());
     }
 
-    notes.extend(about_logs(&runs[0], log));
-    notes.extend(about_customers(&runs[0]));
+    notes.extend(about_logs(&trials[0], log));
+    notes.extend(about_customers(&trials[0]));
     notes
 }
 
-fn about_logs(run: &Run<'_>, log: &Log) -> Vec<String> {
+fn about_logs(trial: &Trial<'_>, log: &Log) -> Vec<String> {
     let survey = &log.survey;
     let mut notes = Vec::new();
 
     let lacks_method = log.has_attribute("path") && !log.has_attribute("method");
-    if lacks_method && run.handle.slot("method").is_some() {
+    if lacks_method && trial.handle.slot("method").is_some() {
         let note = "The logs lack `method`, so every request is taken for a `GET`. --field \
                     method=NAME names its field.";
         notes.push(note.to_owned());
@@ -45,7 +45,7 @@ fn about_logs(run: &Run<'_>, log: &Log) -> Vec<String> {
     }
 
     let without_duration = survey.requests - survey.with_duration;
-    let has_permits = run.handle.limits().iter().any(|limit| limit.kind() == Kind::Concurrent);
+    let has_permits = trial.handle.limits().iter().any(|limit| limit.kind() == Kind::Concurrent);
     if has_permits && without_duration > 0 && survey.with_duration > 0 {
         notes.push(format!(
             "The logs have no duration for {}, whose permits are given back at once.",
@@ -55,18 +55,18 @@ fn about_logs(run: &Run<'_>, log: &Log) -> Vec<String> {
     notes
 }
 
-fn about_customers(run: &Run<'_>) -> Vec<String> {
+fn about_customers(trial: &Trial<'_>) -> Vec<String> {
     let mut notes = Vec::new();
-    if run.customers.foreign_keys > 0 {
+    if trial.customers.foreign_keys > 0 {
         notes.push(format!(
             "The export has {} that only its own cluster can match. Also give a --backup of that \
              cluster, or a file with the keys themselves.",
-            count(run.customers.foreign_keys, "hashed key")
+            count(trial.customers.foreign_keys, "hashed key")
         ));
     }
 
-    let (_, unfit) = run.customers.overrides.unfit();
-    let unfit = unfit.filter(|stored| stored.record.api == run.handle.api());
+    let (_, unfit) = trial.customers.overrides.unfit();
+    let unfit = unfit.filter(|stored| stored.record.api == trial.handle.api());
     for limit in BTreeSet::from_iter(unfit.map(|stored| stored.record.limit)) {
         notes.push(format!("Some overrides of `{limit}` do not fit the policy, and are left out."));
     }

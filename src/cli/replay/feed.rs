@@ -12,7 +12,7 @@ use crate::policy::format_time;
 use super::ReplayError;
 use super::log::{GuessedStarts, Log, LoggedRequest};
 use super::range::Guesser;
-use super::run::Run;
+use super::trial::Trial;
 
 /// The progress bar moves after so many requests.
 const PROGRESS_REQUESTS: u64 = 1 << 14;
@@ -28,7 +28,7 @@ pub(super) struct Change {
 /// for those of the first.
 pub(super) fn replay(
     log: &Log,
-    runs: &mut [Run<'_>],
+    trials: &mut [Trial<'_>],
     decisions: Option<&Path>,
 ) -> Result<Change, ReplayError> {
     let mut decisions = decisions.map(Decisions::create).transpose()?;
@@ -46,8 +46,8 @@ pub(super) fn replay(
         };
         let logged = LoggedRequest::new(log, entry, guessed_starts);
 
-        let denial = runs[0].decide(&logged)?;
-        if let Some(old) = runs.get_mut(1) {
+        let denial = trials[0].decide(&logged)?;
+        if let Some(old) = trials.get_mut(1) {
             match (old.decide(&logged)?, denial) {
                 (None, Some(_)) => change.newly_denied += 1,
                 (Some(_), None) => change.newly_allowed += 1,
@@ -55,7 +55,7 @@ pub(super) fn replay(
             }
         }
         if let Some(decisions) = &mut decisions {
-            decisions.write(log, &entry, denial.map(|cause| runs[0].name_of(cause)))?;
+            decisions.write(log, &entry, denial.map(|cause| trials[0].name_of(cause)))?;
         }
 
         count += 1;

@@ -7,7 +7,7 @@ use crate::policy::format_time;
 use super::feed::replay;
 use super::log::Log;
 use super::peaks::Suggestion;
-use super::run::Run;
+use super::trial::Trial;
 use super::{ReplayError, advice, warnings};
 
 /// The rates that are tried, in requests a second.
@@ -33,18 +33,18 @@ pub(super) fn probe(api: Option<&str>, per: &[String]) -> String {
 }
 
 /// Replays the logs by the policy of [`probe`], and writes the first policy.
-pub(super) fn find(probe: Run<'_>, per: &[String], log: &Log) -> Result<String, ReplayError> {
+pub(super) fn find(probe: Trial<'_>, per: &[String], log: &Log) -> Result<String, ReplayError> {
     let api = probe.handle.api();
     let survey = &log.survey;
-    let mut runs = [probe.with_peaks()];
-    replay(log, &mut runs, None)?;
-    let suggestions = runs[0].suggestions();
+    let mut trials = [probe.with_peaks()];
+    replay(log, &mut trials, None)?;
+    let suggestions = trials[0].suggestions();
 
     let mut candidates = RATES.iter().zip(&suggestions);
     let lowest =
         candidates.clone().find(|(rate, found)| found.nobody.units <= *rate * REFILL_SECONDS_MAX);
     let Some((rate, found)) = lowest.or(candidates.next_back()) else {
-        let lacking: Vec<String> = runs[0].lacking().map(str::to_owned).collect();
+        let lacking: Vec<String> = trials[0].lacking().map(str::to_owned).collect();
         let mut lines = advice::lines(log, &lacking);
         lines.extend(warnings::hints(&log.files, survey));
         let advice = advice::indented(&lines);

@@ -11,7 +11,7 @@ pub(super) enum Failure {
     #[error(
         "{consequence}, because the logs say nothing about `{limit}`; --max-unread 100% allows that"
     )]
-    Gap { consequence: &'static str, limit: String },
+    Omission { consequence: &'static str, limit: String },
     #[error(
         "{consequence}, because {causes}; that is {percentage} of the lines, and --max-unread \
          allows {percent_max} %"
@@ -37,10 +37,10 @@ pub(super) fn check_coverage(
     percent_max: f64,
     consequence: &'static str,
 ) -> Result<(), Failure> {
-    if let Some(limit) = report.gaps.iter().flat_map(|gap| &gap.limits).next()
+    if let Some(limit) = report.omissions.iter().flat_map(|omission| &omission.limits).next()
         && percent_max < 100.0
     {
-        return Err(Failure::Gap { consequence, limit: limit.clone() });
+        return Err(Failure::Omission { consequence, limit: limit.clone() });
     }
 
     let unread = report.unreadable - report.harmless;

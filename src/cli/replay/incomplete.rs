@@ -1,4 +1,4 @@
-//! Counts the requests whose line lacks what a limit needs for them. `gaps` has what all lines
+//! Counts the requests whose line lacks what a limit needs for them. `omissions` has what all lines
 //! lack.
 
 use std::collections::BTreeMap;

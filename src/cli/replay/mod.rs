@@ -8,11 +8,11 @@
 //! | `reading`, `unreadable` | say how the logs were read |
 //! | `sources` | where a policy's attributes and meters get their values |
 //! | `counters` | the engine, with the requests that are still running |
-//! | `feed`, `run`, `tally` | decide by a policy, and count who is denied |
+//! | `feed`, `trial`, `tally` | decide by a policy, and count who is denied |
 //! | `liveness` | which limits and rules never apply, and why |
 //! | `range` | how much it matters that times are in whole seconds |
 //! | `peaks`, `first_policy` | find the quotas that customers need |
-//! | `gaps`, `incomplete`, `advice` | what the log cannot say, and how to log it |
+//! | `omissions`, `incomplete`, `advice` | what the log cannot say, and how to log it |
 //! | `assumptions`, `warnings` | why the result may be wrong |
 //! | `report`, `rows`, `gate` | the result, and whether it passes |
 //! | `text`, `page`, `words`, `secrets` | how it is shown |
@@ -28,17 +28,17 @@ mod counters;
 mod feed;
 mod liveness;
 mod range;
-mod run;
 mod sources;
 mod tally;
+mod trial;
 
 mod first_policy;
 mod peaks;
 
 mod advice;
 mod assumptions;
-mod gaps;
 mod incomplete;
+mod omissions;
 mod warnings;
 
 mod gate;
@@ -69,7 +69,7 @@ use customers::BackupRecords;
 use feed::replay;
 use reading::FirstLines;
 use report::Report;
-use run::Run;
+use trial::Trial;
 
 /// The exit code if too many requests are denied, or too many lines are unread.
 const TOO_MANY: u8 = 1;
@@ -261,33 +261,33 @@ impl Replay {
 
         let mut suggested_policy = None;
         if self.policy.is_none() {
-            let probe = Run::new(&policies[0], handles[0], customers.remove(0), &log);
+            let probe = Trial::new(&policies[0], handles[0], customers.remove(0), &log);
             let text = suggested_policy.insert(first_policy::find(probe, &self.per, &log)?);
             policies[0] = compile(text, &records)?;
             customers.push(records.for_policy(self, &policies[0], &api)?);
         }
 
-        let mut runs = Vec::new();
+        let mut trials = Vec::new();
         for (policy, customers) in policies.iter().zip(customers) {
-            let mut run = Run::new(policy, handle_of(policy, Some(&api))?, customers, &log);
+            let mut trial = Trial::new(policy, handle_of(policy, Some(&api))?, customers, &log);
             // A first policy skips requests without the attribute, but the user has not chosen
             // that.
-            run.incomplete.counts_empty = suggested_policy.is_some();
+            trial.incomplete.counts_empty = suggested_policy.is_some();
 
-            let is_new_policy = runs.is_empty();
+            let is_new_policy = trials.is_empty();
             if is_new_policy {
-                run = run.with_range();
+                trial = trial.with_range();
                 if self.suggest || self.html.is_some() {
-                    run = run.with_peaks();
+                    trial = trial.with_peaks();
                 }
             }
-            runs.push(run);
+            trials.push(trial);
         }
 
-        let change = replay(&log, &mut runs, self.decisions.as_deref())?;
+        let change = replay(&log, &mut trials, self.decisions.as_deref())?;
         self.conclude(Report {
             policy: suggested_policy,
-            ..Report::new(&log, &runs, change, self.suggest)
+            ..Report::new(&log, &trials, change, self.suggest)
         })
     }
 

@@ -11,8 +11,9 @@ use super::ReplayError;
 use super::counters::{Call, Counters};
 use super::log::{GuessedStarts, Log};
 
-/// The denials of limits, by the logged times and by both guesses.
+/// How many requests limits have denied, at the logged times and at both [`GuessedStarts`].
 pub(super) struct DenialRange {
+    /// The denials at the logged times.
     denied: u64,
     spread: Guess,
     together: Guess,
@@ -64,8 +65,8 @@ impl DenialRange {
         let fewest = self.denied.min(self.spread.denied).min(self.together.denied);
         let most = self.denied.max(self.spread.denied).max(self.together.denied);
 
-        let by_others = all_denied - self.denied;
-        (fewest < most).then_some([by_others + fewest, by_others + most])
+        let by_rules = all_denied - self.denied;
+        (fewest < most).then_some([by_rules + fewest, by_rules + most])
     }
 }
 

@@ -8,13 +8,13 @@ use crate::engine::cold_sort::ColdSort;
 use crate::engine::time::SECOND;
 
 use super::feed::Change;
-use super::gaps::{self, Gap};
 use super::liveness::NeverAppliedRow;
 use super::log::Log;
+use super::omissions::{self, Omission};
 use super::peaks::Suggestion;
 use super::rows::{self, CauseRow, CustomerRow, EndpointRow};
-use super::run::Run;
 use super::tally::{DenialTally, StepCounts};
+use super::trial::Trial;
 use super::unreadable::{self, UnreadableLine};
 use super::words::time;
 use super::{advice, assumptions, warnings};
@@ -49,8 +49,10 @@ pub(super) struct Report {
     pub(super) shows_suggestions: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) policy: Option<String>,
-    pub(super) gaps: Vec<Gap>,
-    /// Lines for the gateway's config, which close the gaps and the range.
+    /// The JSON field has its released name.
+    #[serde(rename = "gaps")]
+    pub(super) omissions: Vec<Omission>,
+    /// Lines for the gateway's config, so that its log has no omissions, and exact times.
     pub(super) advice: Vec<String>,
     pub(super) notes: Vec<String>,
     pub(super) unreadable_lines: Vec<UnreadableLine>,
@@ -77,36 +79,36 @@ pub(super) struct Step {
     pub(super) denied: u64,
 }
 
-/// What never applies in the first run. If there is a second, only what is new.
-fn never_applied(runs: &[Run<'_>]) -> Vec<NeverAppliedRow> {
-    let before = runs.get(1).map_or(Vec::new(), |old| old.evidence.never_applied());
-    let mut rows = runs[0].evidence.never_applied();
+/// What never applies under the new policy. With `--against`, only new findings are listed.
+fn never_applied(trials: &[Trial<'_>]) -> Vec<NeverAppliedRow> {
+    let before = trials.get(1).map_or(Vec::new(), |old| old.evidence.never_applied());
+    let mut rows = trials[0].evidence.never_applied();
     rows.retain(|row| !before.iter().any(|old| old.kind == row.kind && old.name == row.name));
     rows
 }
 
 /// What the logs lack for any of the policies, and the lines for a gateway's config that add it.
-fn gaps_and_advice(log: &Log, runs: &[Run<'_>]) -> (Vec<Gap>, Vec<String>) {
-    let mut gaps = Vec::new();
+fn omissions_and_advice(log: &Log, trials: &[Trial<'_>]) -> (Vec<Omission>, Vec<String>) {
+    let mut omissions = Vec::new();
     let mut fields = Vec::new();
-    for run in runs {
-        let mut found = gaps::find(run, log);
-        found.retain(|gap| !gaps.contains(gap));
-        fields.extend(gaps::fields_for(run, &found));
-        gaps.extend(found);
+    for trial in trials {
+        let mut found = omissions::find(trial, log);
+        found.retain(|omission| !omissions.contains(omission));
+        fields.extend(omissions::fields_for(trial, &found));
+        omissions.extend(found);
     }
     fields.cold_sort();
     fields.dedup();
 
-    if fields.is_empty() && runs[0].range().is_none() {
-        return (gaps, Vec::new());
+    if fields.is_empty() && trials[0].range().is_none() {
+        return (omissions, Vec::new());
     }
-    (gaps, advice::lines(log, &fields))
+    (omissions, advice::lines(log, &fields))
 }
 
 /// The incomplete requests under the policy that has more of them.
-fn incomplete(runs: &[Run<'_>]) -> BTreeMap<String, u64> {
-    let counts = runs.iter().map(|run| &run.incomplete.requests);
+fn incomplete(trials: &[Trial<'_>]) -> BTreeMap<String, u64> {
+    let counts = trials.iter().map(|trial| &trial.incomplete.requests);
     let most = counts.max_by_key(|requests| requests.values().sum::<u64>());
     most.into_iter().flatten().map(|(lacks, requests)| ((*lacks).to_owned(), *requests)).collect()
 }
@@ -120,25 +122,25 @@ fn timeline(tally: &DenialTally) -> Vec<Step> {
 }
 
 impl Report {
-    /// `runs` has the new policy, and perhaps the old one.
+    /// `trials` has the new policy, and perhaps the old one.
     pub(super) fn new(
         log: &Log,
-        runs: &[Run<'_>],
+        trials: &[Trial<'_>],
         change: Change,
         shows_suggestions: bool,
     ) -> Self {
-        let run = &runs[0];
-        let old_run = runs.get(1);
-        let tally = &run.tally;
+        let trial = &trials[0];
+        let old_trial = trials.get(1);
+        let tally = &trial.tally;
         let survey = &log.survey;
-        let (gaps, advice) = gaps_and_advice(log, runs);
+        let (omissions, advice) = omissions_and_advice(log, trials);
         let (first, last) = survey.span.unwrap_or_default();
 
         Self {
             requests: survey.requests,
             allowed: survey.requests - tally.denied,
             denied: tally.denied,
-            denied_range: run.range(),
+            denied_range: trial.range(),
             delayed: tally.delayed,
             uncovered: tally.uncovered,
             customers: tally.customers.len(),
@@ -148,30 +150,30 @@ impl Report {
                 .filter(|customer| customer.is_denied())
                 .count(),
             unreadable: survey.unreadable,
-            api: run.handle.api().to_owned(),
+            api: trial.handle.api().to_owned(),
             from: time(first),
             to: time(last),
-            against: old_run.map(|old| Against {
+            against: old_trial.map(|old| Against {
                 allowed: survey.requests - old.tally.denied,
                 denied: old.tally.denied,
                 newly_denied: change.newly_denied,
                 newly_allowed: change.newly_allowed,
             }),
-            limits: rows::causes(run, old_run),
-            never_applied: never_applied(runs),
-            denied_customers: rows::customers(run, old_run),
-            uncovered_endpoints: rows::endpoints(run, old_run),
+            limits: rows::causes(trial, old_trial),
+            never_applied: never_applied(trials),
+            denied_customers: rows::customers(trial, old_trial),
+            uncovered_endpoints: rows::endpoints(trial, old_trial),
             step_seconds: tally.step / SECOND,
             timeline: timeline(tally),
-            suggestions: run.suggestions(),
+            suggestions: trial.suggestions(),
             shows_suggestions,
             policy: None,
             advice,
-            gaps,
-            notes: [assumptions::notes(runs, log), warnings::all(run, log)].concat(),
+            omissions,
+            notes: [assumptions::notes(trials, log), warnings::all(trial, log)].concat(),
             unreadable_lines: unreadable::lines(&log.files, survey),
             harmless: survey.harmless,
-            incomplete: incomplete(runs),
+            incomplete: incomplete(trials),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The rows of a report about limits, customers and endpoints. With `--against` there is also a run
-//! of the old policy, and the rows show only what has changed since.
+//! The rows of a report about limits, customers and endpoints. With `--against` there is also a
+//! [`Trial`] of the old policy, and the rows show only what has changed since.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,9 +9,9 @@ use serde_json::{Map, Value};
 
 use crate::policy::name_attributes;
 
-use super::run::Run;
 use super::secrets::shown;
 use super::tally::{Cause, Counts, Customer};
+use super::trial::Trial;
 use super::words::time;
 
 /// The most endpoints that are listed.
@@ -53,11 +53,11 @@ pub(super) struct EndpointRow {
 }
 
 /// All limits, and whatever else has denied, sorted by name.
-pub(super) fn causes(run: &Run<'_>, old_run: Option<&Run<'_>>) -> Vec<CauseRow> {
-    let rows = causes_by_name(run);
-    let Some(old_run) = old_run else { return rows.into_values().collect() };
+pub(super) fn causes(trial: &Trial<'_>, old_trial: Option<&Trial<'_>>) -> Vec<CauseRow> {
+    let rows = causes_by_name(trial);
+    let Some(old_trial) = old_trial else { return rows.into_values().collect() };
 
-    let mut old_rows = causes_by_name(old_run);
+    let mut old_rows = causes_by_name(old_trial);
     let mut changed = BTreeMap::new();
     for (name, row) in rows {
         let old = old_rows.remove(&name).unwrap_or_default();
@@ -75,10 +75,10 @@ pub(super) fn causes(run: &Run<'_>, old_run: Option<&Run<'_>>) -> Vec<CauseRow> 
 }
 
 /// The customers who are hit, the hardest first.
-pub(super) fn customers(run: &Run<'_>, old_run: Option<&Run<'_>>) -> Vec<CustomerRow> {
-    let mut rows = match old_run {
-        Some(old_run) => changed_customers(run, old_run),
-        None => hit_customers(run).into_values().collect(),
+pub(super) fn customers(trial: &Trial<'_>, old_trial: Option<&Trial<'_>>) -> Vec<CustomerRow> {
+    let mut rows = match old_trial {
+        Some(old_trial) => changed_customers(trial, old_trial),
+        None => hit_customers(trial).into_values().collect(),
     };
     rows.sort_by_key(|row| {
         let change = row.denied.abs_diff(row.denied_before.unwrap_or(0));
@@ -88,12 +88,12 @@ pub(super) fn customers(run: &Run<'_>, old_run: Option<&Run<'_>>) -> Vec<Custome
 }
 
 /// The endpoints that no limit covers, the busiest first.
-pub(super) fn endpoints(run: &Run<'_>, old_run: Option<&Run<'_>>) -> Vec<EndpointRow> {
-    if old_run.is_some_and(|old| old.tally.uncovered == run.tally.uncovered) {
+pub(super) fn endpoints(trial: &Trial<'_>, old_trial: Option<&Trial<'_>>) -> Vec<EndpointRow> {
+    if old_trial.is_some_and(|old| old.tally.uncovered == trial.tally.uncovered) {
         return Vec::new();
     }
 
-    let mut endpoints: Vec<_> = run.tally.endpoints.iter().collect();
+    let mut endpoints: Vec<_> = trial.tally.endpoints.iter().collect();
     endpoints.sort_unstable_by_key(|&(endpoint, requests)| (Reverse(*requests), endpoint));
 
     let mut rows = Vec::new();
@@ -104,16 +104,16 @@ pub(super) fn endpoints(run: &Run<'_>, old_run: Option<&Run<'_>>) -> Vec<Endpoin
     rows
 }
 
-fn causes_by_name(run: &Run<'_>) -> BTreeMap<String, CauseRow> {
+fn causes_by_name(trial: &Trial<'_>) -> BTreeMap<String, CauseRow> {
     let mut rows = BTreeMap::new();
-    for (index, limit) in (0..).zip(run.handle.limits()) {
-        if !run.left_out.contains(&*limit.name) {
+    for (index, limit) in (0..).zip(trial.handle.limits()) {
+        if !trial.left_out.contains(&*limit.name) {
             let row = CauseRow { quota: Some(limit.quota_range()), ..CauseRow::default() };
             rows.insert(Cause::Limit(index), row);
         }
     }
 
-    for counts in run.tally.customers.iter().flat_map(|customer| &customer.causes) {
+    for counts in trial.tally.customers.iter().flat_map(|customer| &customer.causes) {
         let row = rows.entry(counts.cause).or_default();
         row.requests += counts.requests;
         row.denied += counts.denied;
@@ -124,16 +124,16 @@ fn causes_by_name(run: &Run<'_>) -> BTreeMap<String, CauseRow> {
 
     let mut by_name = BTreeMap::new();
     for (cause, row) in rows {
-        let name = run.name_of(cause);
+        let name = trial.name_of(cause);
         by_name.insert(name.clone(), CauseRow { name, ..row });
     }
     by_name
 }
 
-fn changed_customers(run: &Run<'_>, old_run: &Run<'_>) -> Vec<CustomerRow> {
-    let mut old_rows = hit_customers(old_run);
+fn changed_customers(trial: &Trial<'_>, old_trial: &Trial<'_>) -> Vec<CustomerRow> {
+    let mut old_rows = hit_customers(old_trial);
     let mut changed = BTreeMap::new();
-    for (name, row) in hit_customers(run) {
+    for (name, row) in hit_customers(trial) {
         let old = old_rows.remove(name).unwrap_or_default();
         if row.denied != old.denied || row.would_deny != old.would_deny {
             changed.insert(name, CustomerRow { denied_before: Some(old.denied), ..row });
@@ -148,10 +148,10 @@ fn changed_customers(run: &Run<'_>, old_run: &Run<'_>) -> Vec<CustomerRow> {
     changed.into_values().collect()
 }
 
-fn hit_customers<'r>(run: &'r Run<'_>) -> BTreeMap<&'r [u8], CustomerRow> {
+fn hit_customers<'r>(trial: &'r Trial<'_>) -> BTreeMap<&'r [u8], CustomerRow> {
     let mut rows = BTreeMap::new();
-    for (name, index) in &run.tally.names {
-        if let Some(row) = customer_row(run, name, &run.tally.customers[*index as usize]) {
+    for (name, index) in &trial.tally.names {
+        if let Some(row) = customer_row(trial, name, &trial.tally.customers[*index as usize]) {
             rows.insert(&**name, row);
         }
     }
@@ -159,7 +159,7 @@ fn hit_customers<'r>(run: &'r Run<'_>) -> BTreeMap<&'r [u8], CustomerRow> {
 }
 
 /// `None` if nothing has hit the customer.
-fn customer_row(run: &Run<'_>, name: &[u8], customer: &Customer) -> Option<CustomerRow> {
+fn customer_row(trial: &Trial<'_>, name: &[u8], customer: &Customer) -> Option<CustomerRow> {
     let hits: Vec<&Counts> = customer.causes.iter().filter(|counts| counts.is_hit()).collect();
     let first = hits.iter().map(|counts| counts.first).min()?;
     let last = hits.iter().map(|counts| counts.last).max()?;
@@ -167,7 +167,7 @@ fn customer_row(run: &Run<'_>, name: &[u8], customer: &Customer) -> Option<Custo
     let mut key = Map::new();
     let mut words = Vec::new();
     for (attribute, value) in name_attributes(name) {
-        let value = shown(run.handle, &attribute, value);
+        let value = shown(trial.handle, &attribute, value);
         words.push(format!("{attribute}={value}"));
         key.insert(attribute, value.into());
     }
@@ -179,7 +179,7 @@ fn customer_row(run: &Run<'_>, name: &[u8], customer: &Customer) -> Option<Custo
         denied: hits.iter().map(|counts| counts.denied).sum(),
         denied_before: None,
         would_deny: hits.iter().map(|counts| counts.would_deny).sum(),
-        limits: hits.iter().map(|counts| run.name_of(counts.cause)).collect(),
+        limits: hits.iter().map(|counts| trial.name_of(counts.cause)).collect(),
         first: time(first),
         last: time(last),
     })

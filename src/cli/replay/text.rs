@@ -4,7 +4,7 @@ use crate::admin::words::grouped;
 use crate::cli::text::{dash, printable, table};
 
 use super::advice::indented;
-use super::gaps::Gap;
+use super::omissions::Omission;
 use super::report::{Against, Report};
 use super::words::{many, percentage};
 
@@ -161,7 +161,7 @@ pub(super) fn change(report: &Report, against: &Against) -> String {
 /// All that makes the result less than exact. The first line of each is a sentence, and any others
 /// are data.
 pub(super) fn caveats(report: &Report) -> Vec<String> {
-    let mut all: Vec<String> = report.gaps.iter().map(describe_gap).collect();
+    let mut all: Vec<String> = report.omissions.iter().map(describe_omission).collect();
     if let Some([fewest, most]) = report.denied_range {
         all.push(format!(
             "The logs have only whole seconds, so the true number of denials may be anywhere from \
@@ -176,7 +176,7 @@ pub(super) fn caveats(report: &Report) -> Vec<String> {
 
     all.extend(report.notes.iter().map(|note| printable(note).into_owned()));
     for (lacks, requests) in &report.incomplete {
-        if report.gaps.iter().all(|gap| gap.lacks != *lacks) {
+        if report.omissions.iter().all(|omission| omission.lacks != *lacks) {
             let lines = many(*requests, "line");
             all.push(format!("A limit needs a valid `{lacks}`, which is missing in {lines}."));
         }
@@ -185,7 +185,7 @@ pub(super) fn caveats(report: &Report) -> Vec<String> {
     all
 }
 
-fn describe_gap(Gap { lacks, limits, effect }: &Gap) -> String {
+fn describe_omission(Omission { lacks, limits, effect }: &Omission) -> String {
     match &limits[..] {
         [] => format!("The logs lack `{lacks}`. {effect}"),
         _ => format!(

@@ -11,7 +11,7 @@ use crate::engine::time::{SECOND, UtcTime};
 use crate::policy::format_time;
 
 use super::log::{Log, STATUS};
-use super::run::Run;
+use super::trial::Trial;
 use super::words::many;
 
 /// A time is doubted if it is so far in the future.
@@ -30,12 +30,12 @@ struct Doubt<'s> {
 }
 
 /// All warnings about a replay.
-pub(super) fn all(run: &Run<'_>, log: &Log) -> Vec<String> {
+pub(super) fn all(trial: &Trial<'_>, log: &Log) -> Vec<String> {
     let survey = &log.survey;
-    let limits = run.handle.limits();
+    let limits = trial.handle.limits();
     let mut warnings = of_values(log);
 
-    if run.handle.slot("ip").is_some() {
+    if trial.handle.slot("ip").is_some() {
         warnings.extend(of_proxies(survey));
     }
     if log.has_trusted && survey.with_forwarded == 0 {
@@ -44,7 +44,7 @@ pub(super) fn all(run: &Run<'_>, log: &Log) -> Vec<String> {
         warnings.push(warning.to_owned());
     }
 
-    if let [only] = &run.tally.customers[..]
+    if let [only] = &trial.tally.customers[..]
         && only.requests > 1
         && limits.iter().any(|limit| limit.keys.is_per_customer())
     {

@@ -14,7 +14,7 @@ use tollkeeper_policy::{Handle, parse_time};
 use tollkeeper_service::observe::denial_spans::{DenialSpan, Denier, HOUR};
 
 use crate::bodies::{HistoryQuery, MissingNode, TotalRow};
-use crate::history::{Scope, find_denial_spans, find_sums, find_totals};
+use crate::history::{DenialKind, Scope, find_denial_spans, find_sums, find_totals};
 use crate::words::grouped;
 
 use super::charts::{Bar, bars};
@@ -159,21 +159,21 @@ fn totals_chart(rows: &[TotalRow]) -> Markup {
     }
 }
 
-/// Reads some pages of denial spans.
+/// The [`DenialSpan`]s of up to [`PAGES_MAX`] pages.
 #[derive(Default)]
-struct Found {
+struct FoundSpans {
     denial_spans: Vec<DenialSpan>,
     has_more: bool,
     missing: Vec<MissingNode>,
 }
 
-impl Found {
-    async fn read(visit: &Visit<'_>, scope: &Scope, is_shadow: bool) -> Result<Self, HttpError> {
+impl FoundSpans {
+    async fn read(visit: &Visit<'_>, scope: &Scope, kind: DenialKind) -> Result<Self, HttpError> {
         let mut found = Self { has_more: true, ..Self::default() };
         let mut start = None;
         for _ in 0..PAGES_MAX {
             let (page, missing) =
-                find_denial_spans(&visit.port.service, scope, is_shadow, start).await?;
+                find_denial_spans(visit.port.service.surveys(), scope, kind, start).await?;
             found.denial_spans.extend(page.denial_spans);
             found.missing = missing;
             found.has_more = page.next.is_some();
@@ -278,8 +278,9 @@ pub(super) async fn of_customer(
     keys.cold_sort_by_key(|rows| (&rows[0].limit, &rows[0].hash));
 
     let first = first_hour(visit, TWO_WEEKS);
-    let found = Found::read(visit, &Scope { from: first * HOUR, ..scope }, false).await;
-    let Found { mut denial_spans, has_more, missing: nodes } = found.unwrap_or_default();
+    let found =
+        FoundSpans::read(visit, &Scope { from: first * HOUR, ..scope }, DenialKind::Enforced).await;
+    let FoundSpans { mut denial_spans, has_more, missing: nodes } = found.unwrap_or_default();
     denial_spans.cold_sort_by_key(|span| core::cmp::Reverse(span.last));
     let denials = denial_spans.iter().map(|span| (span.id.hour, span.id.denier, span.count));
 
@@ -311,7 +312,8 @@ pub(super) async fn of_customer(
 pub(super) async fn of_all(visit: &Visit<'_>, period: Period) -> Page {
     let first = first_hour(visit, period);
     let loaded = visit.port.service.loaded_arc();
-    let (mut sums, nodes) = find_sums(&visit.port.service, first, period.hours_per_bar).await;
+    let (mut sums, nodes) =
+        find_sums(visit.port.service.surveys(), first, period.hours_per_bar).await;
     sums.retain(|sum| {
         loaded.policy.handle_of(&sum.api, None).is_some_and(|api| visit.request.access.may_use(api))
     });
@@ -326,12 +328,14 @@ pub(super) async fn of_all(visit: &Visit<'_>, period: Period) -> Page {
     causes.cold_sort_by_key(|(_, denials)| core::cmp::Reverse(*denials));
     causes.truncate(ROWS_MAX);
 
-    let mut shadows: BTreeMap<&str, Found> = BTreeMap::new();
+    let mut shadows: BTreeMap<&str, FoundSpans> = BTreeMap::new();
     for ((api, denier, _), _) in &causes {
         if *denier == Denier::Shadow && !shadows.contains_key(api.as_str()) {
             let query = HistoryQuery { api: (*api).clone(), ..HistoryQuery::default() };
             let scope = Scope::new(visit.port, visit.request, &query)?;
-            let found = Found::read(visit, &Scope { from: first * HOUR, ..scope }, true).await?;
+            let found =
+                FoundSpans::read(visit, &Scope { from: first * HOUR, ..scope }, DenialKind::Shadow)
+                    .await?;
             shadows.insert(api, found);
         }
     }

@@ -14,7 +14,7 @@ use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpResult, respond_json};
 use tollkeeper_policy::{PrepaidLimit, Rights, format_time, name_attributes};
-use tollkeeper_service::Service;
+use tollkeeper_service::{Core, Service};
 
 use crate::AdminPort;
 use crate::bodies::{
@@ -22,7 +22,7 @@ use crate::bodies::{
     VoidedId,
 };
 use crate::input::wrong;
-use crate::lists::{Headroom, text};
+use crate::lists::{PageSpace, text};
 
 use super::{attributes_of, find_limit, hash_in, no_limit, read};
 
@@ -34,7 +34,7 @@ const ENTRY_BYTES: usize = 64;
 
 /// Makes statements while charges go on.
 pub(crate) struct Bookkeeper<'s> {
-    service: &'s Service,
+    core: &'s Core,
     /// What reservations of old releases, which charge in place of a hold, have taken from each
     /// grant.
     charged: BTreeMap<(Key, u32), u64>,
@@ -42,14 +42,14 @@ pub(crate) struct Bookkeeper<'s> {
 }
 
 impl<'s> Bookkeeper<'s> {
-    pub(crate) fn new(service: &'s Service) -> Self {
-        let charged = service.state().reservations().drawing_on_grants();
+    pub(crate) fn new(core: &'s Core) -> Self {
+        let charged = core.state().reservations().drawing_on_grants();
         let charged = charged.map(|saved| saved.reserved_by_grant()).unwrap_or_default();
-        Self { service, charged, now: service.credits_time() }
+        Self { core, charged, now: core.credits_time() }
     }
 
     fn read(&self, series: SeriesId, key: Key) -> Option<Statement> {
-        self.service.state().statement(series, key, self.service.now())
+        self.core.state().statement(series, key, self.core.now())
     }
 
     fn report(&self, key: Key, grant: &Grant, statement: &Statement) -> GrantReport {
@@ -90,9 +90,10 @@ impl<'s> Bookkeeper<'s> {
         }
     }
 
-    /// Also those before the first grant, because a restore may have lost an earlier one.
+    /// The [`Gap`]s of a customer. They include those before its first grant, because a restore may
+    /// have lost an earlier grant.
     fn gaps(&self, series: SeriesId, key: Key) -> Vec<GapRow> {
-        let totals = self.service.state().totals();
+        let totals = self.core.state().totals();
         let common =
             totals.lock_head().series.get(&series).map(|series| series.record.gaps.all().to_vec());
         let mut all = common.unwrap_or_default();
@@ -109,13 +110,9 @@ impl<'s> Bookkeeper<'s> {
 }
 
 /// A grant, and the balance of its customer.
-pub(super) fn find_grant(
-    service: &Service,
-    series: SeriesId,
-    id: &str,
-) -> Option<(GrantReport, i64)> {
-    let (key, _) = service.state().credits().find(series, id)?;
-    let bookkeeper = Bookkeeper::new(service);
+pub(super) fn find_grant(core: &Core, series: SeriesId, id: &str) -> Option<(GrantReport, i64)> {
+    let (key, _) = core.state().credits().find(series, id)?;
+    let bookkeeper = Bookkeeper::new(core);
     let statement = bookkeeper.read(series, key)?;
     let grant =
         statement.balance.grants().iter().rfind(|grant| *grant.id == *id && grant.amount > 0)?;
@@ -131,17 +128,17 @@ pub(crate) async fn show(port: &AdminPort, request: HttpRequest) -> HttpResult {
     port.searching.run(move || find_statement(&service, &access, &row)).await?
 }
 
-fn find_statement(service: &Service, access: &Access, row: &CreditRow) -> HttpResult {
-    let loaded = service.loaded_arc();
+fn find_statement(core: &Core, access: &Access, row: &CreditRow) -> HttpResult {
+    let loaded = core.loaded_arc();
     let prepaid = find_limit(&loaded.policy, access, row)?;
     let series = prepaid.limit.series();
     let attributes = attributes_of(row)?;
 
-    let bookkeeper = Bookkeeper::new(service);
+    let bookkeeper = Bookkeeper::new(core);
     let key = match hash_in(&attributes)? {
         None => prepaid.customer(attributes, &loaded.identities)?.0,
         Some(hash) => {
-            let balances = service.state().credits().balances();
+            let balances = core.state().credits().balances();
             let found = balances.iter().find(|(key, balance)| {
                 series.subject_hash(*key) == hash && balance.series == series
             });
@@ -157,7 +154,7 @@ struct CreditQuery {
     limit: Option<String>,
     /// The number of a page of the state in the high half, and a hash of a key in the low one.
     start: u128,
-    headroom: Headroom,
+    space: PageSpace,
 }
 
 pub(crate) async fn list(port: &AdminPort, request: HttpRequest) -> HttpResult {
@@ -167,12 +164,12 @@ pub(crate) async fn list(port: &AdminPort, request: HttpRequest) -> HttpResult {
             wrong(format!("`after` must be the `next` of a page, but is `{}`", excerpt(&after)))
         })?,
     };
-    let headroom = Headroom::of(&request)?.bounded();
+    let space = PageSpace::of(&request)?.bounded();
     let query = CreditQuery {
         api: text(&request, "api"),
         limit: text(&request, "limit_name"),
         start,
-        headroom,
+        space,
     };
 
     port.service.orders().catch_up().await?;
@@ -202,7 +199,7 @@ fn find_page(service: &Service, access: &Access, query: CreditQuery) -> HttpResu
 
     let counts = service.state().credits().customers().clone();
     let all: u64 = limits.keys().filter_map(|series| counts.get(series)).sum();
-    let page = fill_page(&Bookkeeper::new(service), &limits, query.start, query.headroom);
+    let page = fill_page(&Bookkeeper::new(service), &limits, query.start, query.space);
     let warning = service.snapshots().storage_warning().map(str::to_owned);
     Ok(respond_json(&CreditList { all: all as usize, warning, ..page }))
 }
@@ -211,11 +208,11 @@ fn fill_page(
     bookkeeper: &Bookkeeper<'_>,
     limits: &BTreeMap<SeriesId, PrepaidLimit<'_>>,
     start: u128,
-    mut headroom: Headroom,
+    mut space: PageSpace,
 ) -> CreditList {
     // Keys are secret, so customers are listed by a hash of them.
-    let ids = KeySpace::derive(bookkeeper.service.state().seed(), [&b"statement"[..]]);
-    let balances = bookkeeper.service.state().credits().balances();
+    let ids = KeySpace::derive(bookkeeper.core.state().seed(), [&b"statement"[..]]);
+    let balances = bookkeeper.core.state().credits().balances();
     let mut list = CreditList::default();
     for number in (start >> 64) as usize..PAGES {
         let mut wanted = Vec::new();
@@ -235,7 +232,7 @@ fn fill_page(
             let texts: usize =
                 statement.grants.iter().map(|grant| grant.id.len() + grant.reason.len()).sum();
             let entries = 1 + statement.grants.len() + statement.gaps.len();
-            if !headroom.take(balance.name.len() + texts + entries * ENTRY_BYTES) {
+            if !space.take(balance.name.len() + texts + entries * ENTRY_BYTES) {
                 return CreditList { next: Some(format!("{position:032x}")), ..list };
             }
             if balance.is_tombstone() {
@@ -248,6 +245,7 @@ fn fill_page(
     list
 }
 
+/// Lists an id that was revoked or refunded before any grant had it.
 fn list_tombstone(list: &mut CreditList, statement: CreditStatement, tombstone: &Grant) {
     let CreditStatement { api, limit, .. } = statement;
     let id = tombstone.id.to_string();

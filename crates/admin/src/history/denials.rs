@@ -1,10 +1,10 @@
-//! Lists the denial spans of all nodes, a page at a time.
+//! Lists the [`DenialSpan`]s of all nodes, a page at a time.
 
 use hyper::StatusCode;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_policy::version_text;
-use tollkeeper_service::Service;
+use tollkeeper_service::observe::activity::Surveys;
 use tollkeeper_service::observe::denial_spans::{
     DenialSpan, DenialSpanId, DenialSpanPage, Denier, HistoryAnswer, HourSum, Selection, StoreQuery,
 };
@@ -14,6 +14,15 @@ use crate::bodies::{DenialList, DenialRow, HistoryQuery, MissingNode};
 use crate::input::deserialize;
 
 use super::{Scope, bad_cursor, time_text};
+
+/// Which denials are listed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DenialKind {
+    /// Requests that were denied.
+    Enforced,
+    /// Requests that a limit in shadow mode would have denied.
+    Shadow,
+}
 
 impl MissingNode {
     pub(super) fn new(node: u64, answer: Option<HistoryAnswer>) -> Self {
@@ -56,8 +65,9 @@ pub(crate) async fn denials(port: &AdminPort, request: HttpRequest) -> HttpResul
     let scope = Scope::new(port, &request, &query)?;
     let start =
         query.after.as_deref().map(|after| read_cursor(after).ok_or_else(|| bad_cursor(after)));
+    let kind = if query.shadow { DenialKind::Shadow } else { DenialKind::Enforced };
     let (page, missing) =
-        find_denial_spans(&port.service, &scope, query.shadow, start.transpose()?).await?;
+        find_denial_spans(port.service.surveys(), &scope, kind, start.transpose()?).await?;
 
     Ok(respond_json(&DenialList {
         denials: page.denial_spans.into_iter().map(|span| denial_row(&scope, span)).collect(),
@@ -84,17 +94,19 @@ fn denial_row(scope: &Scope, DenialSpan { id, last, count, name }: DenialSpan) -
 
 /// A page of the denial spans of all nodes that answer, and the other nodes.
 pub(crate) async fn find_denial_spans(
-    service: &Service,
+    surveys: Surveys<'_>,
     scope: &Scope,
-    is_shadow: bool,
+    kind: DenialKind,
     start: Option<DenialSpanId>,
 ) -> Result<(DenialSpanPage, Vec<MissingNode>), HttpError> {
     let Scope { api, whom, from, to, rows: most, .. } = scope.clone();
+    let is_shadow = kind == DenialKind::Shadow;
     let selection =
         Selection { api, whom, is_shadow, from, to, start: start.unwrap_or_default(), most };
+
     let mut pages = Vec::new();
     let mut missing = Vec::new();
-    for (node, answer) in service.surveys().histories(StoreQuery::DenialSpans(selection)).await {
+    for (node, answer) in surveys.histories(StoreQuery::DenialSpans(selection)).await {
         match answer {
             Some(HistoryAnswer::DenialSpans(page)) => pages.push(page),
             other => missing.push(MissingNode::new(node, other)),
@@ -112,13 +124,13 @@ pub(crate) async fn find_denial_spans(
 
 /// The sums of all nodes from an hour on, over `step` hours each, and the nodes that are missing.
 pub(crate) async fn find_sums(
-    service: &Service,
+    surveys: Surveys<'_>,
     hour: u32,
     step: u32,
 ) -> (Vec<HourSum>, Vec<MissingNode>) {
     let mut sums = Vec::new();
     let mut missing = Vec::new();
-    for (node, answer) in service.surveys().histories(StoreQuery::Sums(hour, step)).await {
+    for (node, answer) in surveys.histories(StoreQuery::Sums(hour, step)).await {
         match answer {
             Some(HistoryAnswer::Sums(more)) => sums.extend(more),
             other => missing.push(MissingNode::new(node, other)),

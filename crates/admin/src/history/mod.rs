@@ -29,7 +29,7 @@ use super::input::wrong;
 use close::Ends;
 use named::{Named, values_of};
 
-pub(super) use denials::{denials, find_denial_spans, find_sums};
+pub(super) use denials::{DenialKind, denials, find_denial_spans, find_sums};
 pub(super) use erase::erase;
 pub(super) use totals::{find_totals, totals};
 

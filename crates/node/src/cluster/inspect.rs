@@ -64,8 +64,10 @@ pub struct Inspected {
     pub cluster: String,
     /// The cluster's id.
     pub id: String,
-    /// How many segments the log has, and their bytes.
-    pub segments: (usize, u64),
+    /// How many segments the log has.
+    pub segments: usize,
+    /// Their size.
+    pub bytes: u64,
     /// How many records were ever written.
     pub records: u64,
     /// Index of the first entry.
@@ -78,9 +80,8 @@ pub struct Inspected {
     pub committed: Option<Position>,
     /// The last vote of the node.
     pub vote: Option<Vote>,
-    /// An incomplete record that the next start will remove: the file, its offset there, and what
-    /// it is.
-    pub cut: Option<(String, u64, String)>,
+    /// An incomplete record that the next start will remove.
+    pub cut: Option<IncompleteRecord>,
     /// Whether the end of the log may be missing. The node does not start then.
     pub may_be_short: bool,
     /// The state after the replay.
@@ -105,6 +106,16 @@ impl Inspected {
         let Commands { waited, reports, holding, ignored, .. } = self.commands;
         !self.holders.is_empty() || [self.write_offs, waited, reports, holding, ignored] != [0; 5]
     }
+}
+
+/// A record at the end of the log that was not written whole.
+pub struct IncompleteRecord {
+    /// The path of its segment.
+    pub file: String,
+    /// Where it begins in that file.
+    pub offset: u64,
+    /// What it is, in words.
+    pub what: String,
 }
 
 /// Counts of commands by outcome.
@@ -216,14 +227,19 @@ pub fn inspect(data: &Path, inspection: Inspection) -> Result<Inspected, StartEr
         node,
         cluster: name,
         id: format_id(identity.id),
-        segments: (log.segments(), log.bytes()),
+        segments: log.segments(),
+        bytes: log.bytes(),
         records: log.records(),
         first: log.first(),
         last: log.last(),
         purged: log.purged(),
         committed: log.committed(),
         vote: log.vote(),
-        cut: log.cut().map(|cut| (cut.path.clone(), cut.offset, cut.what.clone())),
+        cut: log.cut().map(|cut| IncompleteRecord {
+            file: cut.path.clone(),
+            offset: cut.offset,
+            what: cut.what.clone(),
+        }),
         may_be_short: log.tail() == Tail::MaybeLost,
         ..Inspected::default()
     };

@@ -68,10 +68,12 @@ impl MachineClock {
             return Some((now.after(slept), ClockStep::Suspend(slept)));
         }
 
-        // What each reading says that the time is now. The node goes only as far as all of them do.
-        let said = self.readings.iter();
-        let said = said.map(|then| then.wall.saturating_add(reading.raw.saturating_sub(then.raw)));
-        let target = own.clamp(said.clone().min()?, said.max()?);
+        // Each reading, plus the time since, is an estimate of the time now. The node goes only to
+        // the nearest: if they are 5 to 9 seconds ahead, it skips 5.
+        let estimates = self.readings.iter();
+        let estimates = estimates
+            .map(|earlier| earlier.wall.saturating_add(reading.raw.saturating_sub(earlier.raw)));
+        let target = own.clamp(estimates.clone().min()?, estimates.max()?);
         if self.readings.len() < READINGS || target.abs_diff(own) < STEP_NANOS_MIN {
             return None;
         }

@@ -16,7 +16,7 @@ use tollkeeper_engine::time::{Now, SECOND};
 /// Windows get a lead if they are further ahead of the clocks than this.
 pub const LEAD_NANOS_MIN: u64 = 60 * SECOND;
 
-/// A smaller gap is slewed, not skipped.
+/// A smaller difference is slewed, not skipped.
 const SKIP_NANOS_MIN: u64 = SECOND / 10;
 
 /// A longer downtime is not believed at once, because machines often boot with a wrong clock.
@@ -63,7 +63,8 @@ pub struct MajorityClock {
     doubts_since: Option<u64>,
 }
 
-/// What the reports say together.
+/// What the reports say together. If two of three voters report 10:00 and 10:05, these are
+/// `earliest` and `latest`. If the third reports 12:00, both are 10:05.
 struct Agreement {
     /// Each node of some majority says that it is at least this late.
     earliest: u64,

@@ -5,7 +5,7 @@ use tollkeeper_engine::state::headroom::CustomerSize;
 use tollkeeper_engine::table::Footprint;
 use tollkeeper_policy::Policy;
 
-use super::{Plan, STATE_BYTES_MIN};
+use super::{Plan, STATE_BYTES_MIN, Topology};
 
 /// The threads of frontends that the figure allows for.
 const THREADS: u64 = 32;
@@ -27,9 +27,8 @@ pub fn memory_for_customers(policy: &Policy, customers: u32) -> Option<u64> {
     let state = size.state_bytes(customers).clamp(STATE_BYTES_MIN, u64::MAX / 4);
 
     let mut total = 0;
-    for is_cluster in [false, true] {
-        while let missing @ 1.. =
-            state.saturating_sub(Plan::divide(total, THREADS, is_cluster).state)
+    for topology in [Topology::SingleNode, Topology::Cluster] {
+        while let missing @ 1.. = state.saturating_sub(Plan::divide(total, THREADS, topology).state)
         {
             total += missing.next_multiple_of(1_000_000);
         }

@@ -20,7 +20,7 @@ fn node() -> Node {
 
 fn node_with(state: u64) -> Node {
     let node = Node::new(POLICY, 60_000, false);
-    let plan = Plan { state, ..Plan::divide(64 * MB, 1, false) };
+    let plan = Plan { state, ..Plan::divide(64 * MB, 1, Topology::SingleNode) };
     node.service.set_budget(plan, "a test".to_owned(), false);
     node
 }
@@ -38,7 +38,8 @@ fn allows(node: &Node, api: &str, key: &str) -> bool {
 proptest! {
     #[test]
     fn the_parts_of_a_plan_fit_its_budget(more in 0..1_u64 << 40, threads in 1..1025_u64, is_cluster: bool) {
-        let plan = Plan::divide(Plan::least(threads, is_cluster).total + more, threads, is_cluster);
+        let topology = if is_cluster { Topology::Cluster } else { Topology::SingleNode };
+        let plan = Plan::divide(Plan::least(threads, topology).total + more, threads, topology);
         let snapshot = if is_cluster { 0 } else { plan.state / SNAPSHOT_DIVISOR };
         let parts = plan.fixed + plan.connections + 2 * plan.buffers + plan.state + snapshot;
         prop_assert!(parts <= plan.total + 1 && plan.state >= STATE_BYTES_MIN - 3, "{plan:?}");
@@ -84,7 +85,7 @@ fn an_api_has_its_whole_reserve_when_memory_is_full() {
     let policy = "[api.a.limit]\nl = { per = ['k'], sliding = '3/day', when_unavailable = 'deny' }
         [api.b.limit]\nl = { per = ['k'], sliding = '99999/day', when_unavailable = 'deny' }";
     let node = Node::new(policy, 15_000, false);
-    let plan = Plan { state: 2_300_000, ..Plan::divide(64 * MB, 1, false) };
+    let plan = Plan { state: 2_300_000, ..Plan::divide(64 * MB, 1, Topology::SingleNode) };
     node.service.set_budget(plan, "a test".to_owned(), false);
     assert_eq!(node.service.capacity().short_reserves(), None);
     assert!(flood(&node, "a", "") < 6000);

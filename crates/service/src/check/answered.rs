@@ -47,20 +47,22 @@ pub(super) struct Answered {
     edition: Edition,
     charges: Vec<Charge>,
     /// The charges whose limits keep totals, and that have a cost, or are adjusted or reserved.
-    pub(super) kept: Vec<Charge>,
+    pub(super) billable: Vec<Charge>,
     /// The verdict that the caller got. `None`: it got an error.
     told: Option<Verdict>,
     pub(super) admission: Option<Admission>,
     /// Whether its client will not send it again by itself.
-    pub(super) is_last: bool,
+    pub(super) is_last_attempt: bool,
     /// Whether it got no exact decision because one of its limits had no memory.
     pub(super) lacks_memory: bool,
     /// From the request to its answer.
     pub(super) span: Span,
-    /// The second of the answer by the machine's clock, if that is later and could not be followed.
-    by_machine: Option<u32>,
-    /// The second by the node's own time, if the machine's clock has moved it to another window.
-    by_node: Option<u32>,
+    /// When the answer was given by the machine's clock. It is set only if that clock is ahead of
+    /// the node's time, and [`Answered::follow_machine`] could not date the answer by it.
+    machine_second: Option<u32>,
+    /// When the answer was given by the node's time. It is set only if the answer is dated by the
+    /// machine's clock instead, and so counts in another window.
+    node_second: Option<u32>,
     /// See [`InDoubtRequest::at`].
     in_doubt_since: Timestamp,
     /// The notes that name its totals.
@@ -161,12 +163,13 @@ impl Answered {
         let totals = core.state.totals();
         let command = item.command();
         let charges = item.operands().charges.to_vec();
-        let has_other_cost = match command {
+        let moves_units_without_cost = match command {
             Command::Amend { amend, .. } => amend.is_adjustment(),
             _ => matches!(command, Command::Reservation { .. }),
         };
-        let is_kept = |charge: &Charge| {
-            totals.series_of(charge.limit).is_some() && (charge.cost > 0 || has_other_cost)
+        let is_billable = |charge: &Charge| {
+            totals.series_of(charge.limit).is_some()
+                && (charge.cost > 0 || moves_units_without_cost)
         };
 
         let mut names = Vec::new();
@@ -175,15 +178,15 @@ impl Answered {
         let mut answered = Self {
             command,
             edition: loaded.policy.numbering().edition,
-            kept: charges.iter().copied().filter(is_kept).collect(),
+            billable: charges.iter().copied().filter(is_billable).collect(),
             charges,
             told,
             admission,
-            is_last: item.is_last_attempt(),
+            is_last_attempt: item.is_last_attempt(),
             lacks_memory: false,
             span: Span::at(seconds_of(now.calendar())),
-            by_machine: None,
-            by_node: None,
+            machine_second: None,
+            node_second: None,
             in_doubt_since: match command.id() {
                 Some(RequestId::Numbered { .. }) => core.clock.sweep_time(0).time,
                 _ => now.time,
@@ -199,7 +202,7 @@ impl Answered {
     /// Gives its charges the numbers that their limits have now.
     pub(super) fn renumber(&mut self, numbering: &Numbering) {
         numbering.renumber(&mut self.charges, self.edition);
-        numbering.renumber(&mut self.kept, self.edition);
+        numbering.renumber(&mut self.billable, self.edition);
         if let Some(admission) = &mut self.admission {
             admission.renumber(numbering, self.edition);
         }
@@ -217,30 +220,30 @@ impl Answered {
     /// Dates the answer by the machine's clock if that is later. A node's time is that of its last
     /// entry, so it lags after a start without the others, and while the node applies old entries.
     fn follow_machine(&mut self, log: &dyn Consensus) {
-        let by_node = self.span.to;
-        let by_machine = seconds_of(log.wall_clock());
-        if by_machine <= by_node {
+        let node_second = self.span.to;
+        let machine_second = seconds_of(log.wall_clock());
+        if machine_second <= node_second {
             return;
         }
 
-        let is_trusted = by_machine - by_node <= TRUSTED_LEAD_MAX || !log.has_caught_up();
-        if !is_trusted || self.windows_at(by_machine).any(|window| window.is_none()) {
-            self.by_machine = Some(by_machine);
+        let is_trusted = machine_second - node_second <= TRUSTED_LEAD_MAX || !log.has_caught_up();
+        if !is_trusted || self.windows_at(machine_second).any(|window| window.is_none()) {
+            self.machine_second = Some(machine_second);
             return;
         }
 
-        if self.windows_at(by_machine).ne(self.windows_at(by_node)) {
-            self.by_node = Some(by_node);
+        if self.windows_at(machine_second).ne(self.windows_at(node_second)) {
+            self.node_second = Some(node_second);
             if let Some(admission) = &mut self.admission {
-                admission.move_to(by_machine);
+                admission.move_to(machine_second);
             }
         }
-        self.span = Span::at(by_machine);
+        self.span = Span::at(machine_second);
     }
 
-    /// For each kept charge that has windows, the one that counts at this second.
+    /// For each billable charge that has windows, the one that counts at this second.
     fn windows_at(&self, second: u32) -> impl Iterator<Item = Option<Window>> {
-        let windowed = self.kept.iter().filter(|charge| Window::first(charge).is_some());
+        let windowed = self.billable.iter().filter(|charge| Window::first(charge).is_some());
         windowed.map(move |charge| Window::counting(charge, second))
     }
 
@@ -255,14 +258,14 @@ impl Answered {
         Window::at(charge, given.second()) > Window::at(charge, self.span.to)
     }
 
-    /// Why the total of a kept charge will differ from the answer, whatever the node corrects.
+    /// Why the total of a billable charge will differ from the answer, whatever the node corrects.
     pub(super) fn cause_of_gap(&self, charge: &Charge, logged: Logged<'_>) -> Option<Cause> {
         let has_id = self.command.id().is_some();
         let may_be_charged = matches!(logged, Logged::Charged(_) | Logged::Unknown);
         let is_served = match (self.command, self.told) {
             (Command::Amend { amend: Amend::Set(_), .. }, _) => return None,
             // The caller asks again.
-            (_, None | Some(Verdict::Deny)) if has_id && !self.is_last => return None,
+            (_, None | Some(Verdict::Deny)) if has_id && !self.is_last_attempt => return None,
             (_, None) if has_id => return None,
             (_, None) if may_be_charged => return Some(Cause::InDoubt),
             (Command::Amend { amend, .. }, _) => amend == Amend::AddCost,
@@ -324,7 +327,7 @@ impl Answered {
         let refunds = match given {
             // A reservation ends as a whole.
             _ if self.is_reservation() => {
-                self.kept.iter().map(|charge| Charge { cost: 0, ..*charge }).collect()
+                self.billable.iter().map(|charge| Charge { cost: 0, ..*charge }).collect()
             }
             Some(given) => {
                 let mut paid = given.paid(&self.charges);
@@ -374,7 +377,7 @@ impl Answered {
         else {
             return None;
         };
-        if !self.is_last || matches!(logged, Logged::Charged(_)) {
+        if !self.is_last_attempt || matches!(logged, Logged::Charged(_)) {
             return None;
         }
 
@@ -382,8 +385,8 @@ impl Answered {
         let in_doubt_request =
             |charges| InDoubtRequest { id, charges, at: self.in_doubt_since, second: self.span.to };
         if let RequestId::Text(_) = id {
-            return (is_denied && !self.kept.is_empty())
-                .then(|| in_doubt_request(self.kept.clone()));
+            return (is_denied && !self.billable.is_empty())
+                .then(|| in_doubt_request(self.billable.clone()));
         }
 
         let has_permit =
@@ -402,7 +405,7 @@ impl Answered {
         let mut moved = Vec::new();
         for charge in self.charges.iter().filter(|charge| self.is_admitted(charge)) {
             let is_linked = |other: &Charge| are_linked(other, charge);
-            if self.kept.iter().any(is_linked)
+            if self.billable.iter().any(is_linked)
                 && (!is_paid(charge)
                     || given.goes_beyond(charge, &self.charges)
                     || self.is_charged_later(charge, given))
@@ -415,7 +418,7 @@ impl Answered {
 
         // What has passed uncounted leaves a gap in its own window, and must not raise the next
         // one.
-        for charge in self.kept.iter().filter(|_| !self.is_reservation()) {
+        for charge in self.billable.iter().filter(|_| !self.is_reservation()) {
             if self.is_charged_later(charge, given)
                 && self.cause_of_gap(charge, Logged::Charged(*given)) == Some(Cause::Uncounted)
             {
@@ -449,7 +452,7 @@ impl Answered {
         match logged {
             Logged::Denied if may_charge => Resolution::Denied(id),
             Logged::Charged(_) | Logged::Repeated | Logged::Denied => Resolution::Charged,
-            _ if !may_charge || !self.is_last => Resolution::Uncharged(Uncharged::Retried),
+            _ if !may_charge || !self.is_last_attempt => Resolution::Uncharged(Uncharged::Retried),
             Logged::Unknown if id.is_none() => Resolution::Uncharged(Uncharged::UnknownOutcome),
             Logged::Unknown | Logged::Nothing => Resolution::Owed(id),
         }
@@ -481,12 +484,12 @@ impl Answered {
         let span = self.span.joined(Span::at(charged_by));
 
         let mut has_gaps = false;
-        for charge in &self.kept {
+        for charge in &self.billable {
             // The node has counted it in a window that may have been over.
             let window_at = |second| Window::counting(charge, second);
             let is_misplaced = self.is_admitted(charge)
                 && self
-                    .by_machine
+                    .machine_second
                     .is_some_and(|second| window_at(second) != window_at(self.span.to));
             let cause = match self.cause_of_gap(charge, logged) {
                 _ if is_misplaced => Some(Cause::InDoubt),
@@ -501,7 +504,7 @@ impl Answered {
             if let Some(cause) = cause {
                 let span = if cause == Cause::Uncounted { self.span } else { span };
                 local.note_gap(&[*charge], Gap { cause, span });
-                if let Some(second) = self.by_machine {
+                if let Some(second) = self.machine_second {
                     local.note_gap(&[*charge], Gap { cause, span: Span::at(second) });
                 }
                 has_gaps = true;
@@ -515,8 +518,8 @@ impl Answered {
         self.renumber(local.numbering());
         let has_gaps = self.note_gaps(logged, local, now);
         let mut needs_names = has_gaps || self.told != Some(Verdict::Deny);
-        if let Some(from) = self.by_node.filter(|_| needs_names) {
-            local.note_dated_by_machine(&self.kept, Span { from, to: self.span.to });
+        if let Some(from) = self.node_second.filter(|_| needs_names) {
+            local.note_dated_by_machine(&self.billable, Span { from, to: self.span.to });
         }
 
         self.undo(logged, local);

@@ -1,5 +1,6 @@
-//! Notices for the links of split chains. They count only what is booked, so no estimate sends one,
-//! but a settlement may.
+//! [`Notices`] for the links of split [chains](tollkeeper_engine::chain). They count only units
+//! that are charged for good, and not those that a reservation holds. So a reservation of 90 of 100
+//! units sends no notice at 80 %, but its settlement at 85 units does.
 
 use tollkeeper_engine::charge::{Charge, Effect};
 use tollkeeper_engine::decision::Reading;

@@ -21,7 +21,6 @@ use std::time::Duration;
 use tokio::runtime;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
-use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::decision::{Decision, Reading, Refusal};
 use tollkeeper_engine::group::{
     AppliedGroup, COMMANDS_MAX, Command, Group, LogHealth, Outcome, Undecided,
@@ -243,7 +242,7 @@ fn record_group(
     let first_outcome = requests.outcomes.list.len();
     requests.record_performed(performed);
     let new_outcomes = &requests.outcomes.list[first_outcome..];
-    if new_outcomes.iter().any(|outcome| lacks_capacity(outcome).is_some()) {
+    if new_outcomes.iter().any(lacks_capacity) {
         go_on_without_capacity(service, loaded, requests, first_outcome);
     }
 }
@@ -252,13 +251,8 @@ fn uptime(core: &Core) -> Duration {
     Duration::from_nanos(core.uptime().get())
 }
 
-/// If a command was refused for lack of capacity: the limit that is full, or `None` for the table.
-fn lacks_capacity(outcome: &Outcome) -> Option<Option<LimitId>> {
-    if let Outcome::Refused(Refusal::TableFull { limit, .. }) = outcome {
-        Some(*limit)
-    } else {
-        None
-    }
+fn lacks_capacity(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Refused(Refusal::TableFull { .. }))
 }
 
 /// Prepares a second try for the items that found no capacity, among the outcomes from this index
@@ -276,8 +270,9 @@ fn go_on_without_capacity(
     for index in 0..requests.len() {
         if let ItemStage::Performed(outcome) = requests.items[index].stage
             && outcome >= first_outcome
-            && let Some(full) = lacks_capacity(&requests.outcomes.list[outcome])
-            && RefusedItem::new(requests, index).go_on_without_capacity(full, view, now, service)
+            && let Outcome::Refused(Refusal::TableFull { limit, .. }) =
+                requests.outcomes.list[outcome]
+            && RefusedItem::new(requests, index).go_on_without_capacity(limit, view, now, service)
         {
             requests.submission.has_more = true;
         }
@@ -354,7 +349,7 @@ fn submit<F: FnMut() -> Now>(
     let table = service.state.table();
     let pinned = table.pin();
     let mut chooser = Chooser::new(consensus, &service.state, &pinned, version, log_health);
-    chooser.is_closed = service.check.leave.is_closed();
+    chooser.refuses_billable = service.check.leave.refuses_billable();
 
     let mut group = core::mem::take(&mut requests.submission.group);
     group.clear();

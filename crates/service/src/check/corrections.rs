@@ -38,7 +38,7 @@ impl Overtaken {
         for (_, request) in &mut requests {
             request.span.from = request.span.from.min(asked);
             request.renumber(local.numbering());
-            local.begin_wait(&request.kept, request.span);
+            local.begin_wait(&request.billable, request.span);
         }
         drop(local);
         service.check.local.announce_arrears();
@@ -120,7 +120,7 @@ impl Arrears<'_> {
         if let Problem::Refused(Refusal::TableFull { limit: full, .. }) = problem {
             answered.lacks_memory = true;
             // Whoever has refused the counter has noted its gap.
-            answered.kept.retain(|charge| full.is_some_and(|full| full != charge.limit));
+            answered.billable.retain(|charge| full.is_some_and(|full| full != charge.limit));
             if let Some(admission) = answered.admission.take() {
                 local.settle(admission, Resolution::Uncharged(Uncharged::NoCapacity), now)
             }
@@ -140,7 +140,7 @@ impl Arrears<'_> {
     /// A single node charges nothing afterwards, so all that it has served leaves a gap.
     fn settle_alone(self, mut answered: Answered) {
         answered.admission = None;
-        for charge in &answered.kept {
+        for charge in &answered.billable {
             if let Some(cause) = answered.cause_of_gap(charge, Logged::Nothing) {
                 let gap = Gap { cause, span: answered.span };
                 self.note(Note::Gap(Concerned::by(charge, answered.span.to), gap));

@@ -159,7 +159,7 @@ impl Decider {
                 }
                 self.count(requests.item(index), outcome, view.loaded);
                 if self.service.state.totals().is_in_use() {
-                    self.keep(requests.item(index), outcome, view.loaded);
+                    self.complete_totals(requests.item(index), outcome, view.loaded);
                 }
             }
             Err(problem) => {

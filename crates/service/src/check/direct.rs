@@ -166,7 +166,7 @@ impl Decider {
         view.pinned.look_ahead(charges, range.end, ahead, now);
         let charges = charges.get(range.clone())?;
         let limits = limits.get(range)?;
-        if !self.gate.is_open(&self.service.state, charges.len(), view.pinned) {
+        if !self.gate.has_plenty_for(&self.service.state, charges.len(), view.pinned) {
             return None;
         }
 
@@ -180,7 +180,12 @@ impl Decider {
                 let charged =
                     Charged { handle, charges, readings: from_ref(reading), with_request };
                 if handle.limits().has_totals() {
-                    self.keep_direct(charged, limits, &decision_of(reading, now), view.loaded);
+                    self.add_direct_to_totals(
+                        charged,
+                        limits,
+                        &decision_of(reading, now),
+                        view.loaded,
+                    );
                 }
                 take(self.finish_direct(charged, limits, &decision_of(reading, now), view));
                 return Some(());
@@ -190,7 +195,7 @@ impl Decider {
         let decision = view.pinned.check(charges, stamp, readings).ok()?;
         let charged = Charged { handle, charges, readings, with_request };
         if handle.limits().has_totals() {
-            self.keep_direct(charged, limits, &decision, view.loaded);
+            self.add_direct_to_totals(charged, limits, &decision, view.loaded);
         }
         take(self.finish_direct(charged, limits, &decision, view));
         Some(())

@@ -1,8 +1,8 @@
 //! How the threads of a single node keep to the budget of memory, without a look at it for each
 //! check. In a cluster the leader does that.
 //!
-//! A *look* measures the free memory. While there is plenty, the gate is *open*, and [charges] pass
-//! untested. Once memory is *tight*, each command is tested, and refused if it does not fit.
+//! While there is plenty of free memory, [charges] pass untested, and it is measured only now and
+//! then. Once memory is tight, each command is tested, and refused if it does not fit.
 //!
 //! [charges]: tollkeeper_engine::charge::Charge
 
@@ -17,7 +17,7 @@ use super::problem::Problem;
 
 /// While there is plenty of memory, a thread looks at it after this many charges. It looks
 /// earlier if they could take more than a hundredth of it.
-const CHARGES_PER_LOOK: u64 = 256;
+const CHARGES_PER_MEASUREMENT: u64 = 256;
 
 /// About the most that one charge takes: a new counter with the permits that it counts in advance.
 const CHARGE_BYTES: u64 = 4096;
@@ -25,16 +25,21 @@ const CHARGE_BYTES: u64 = 4096;
 /// What one thread knows of the memory.
 #[derive(Default)]
 pub(super) struct Gate {
-    /// How many charges may pass before the next look.
+    /// How many charges may pass before the next measurement.
     charges_left: usize,
-    /// The memory for totals and request ids at the last look.
+    /// The memory for totals and request ids at the last measurement.
     pub(super) allowance: Allowance,
 }
 
 impl Gate {
     /// Whether there is so much memory that these charges need not be admitted.
     #[inline(always)]
-    pub(super) fn is_open(&mut self, state: &State, charges: usize, pinned: &Pinned<'_>) -> bool {
+    pub(super) fn has_plenty_for(
+        &mut self,
+        state: &State,
+        charges: usize,
+        pinned: &Pinned<'_>,
+    ) -> bool {
         if pinned.table().is_tight() {
             return false;
         }
@@ -45,12 +50,13 @@ impl Gate {
         true
     }
 
-    /// Measures the free memory. Returns whether the gate is open.
+    /// Measures the free memory. Returns whether there is plenty.
     #[cold]
     fn measure_and_adjust(&mut self, state: &State, pinned: &Pinned<'_>) -> bool {
         let headroom = state.headroom(pinned.table());
         self.allowance = headroom.allowance();
-        self.charges_left = (headroom.percent(1) / CHARGE_BYTES).min(CHARGES_PER_LOOK) as usize;
+        self.charges_left =
+            (headroom.percent(1) / CHARGE_BYTES).min(CHARGES_PER_MEASUREMENT) as usize;
         !pinned.table().is_tight()
     }
 
@@ -65,7 +71,7 @@ impl Gate {
         now: Now,
         is_for_account: impl FnOnce() -> bool,
     ) -> Result<(), Problem> {
-        if self.is_open(state, operands.charges.len(), pinned) {
+        if self.has_plenty_for(state, operands.charges.len(), pinned) {
             return Ok(());
         }
 

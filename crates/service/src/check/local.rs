@@ -3,9 +3,8 @@
 //! bound, and `corrections.rs` makes the log agree afterwards. Until then, the units that the node
 //! has admitted are in *private counters*, which no other node knows.
 //!
-//! A decision is *exact* if the table has made it, in a cluster by the rules of the log. An
-//! *admission* is the units that one local answer has put into private counters. To *settle* it is
-//! to say whether the log has them, is owed them, or will never get them.
+//! A decision is *exact* if the table has made it, in a cluster by the rules of the log. A local
+//! answer leaves an [`Admission`], which is later settled with a [`Resolution`].
 
 use std::sync::atomic::Ordering;
 
@@ -40,6 +39,23 @@ pub(super) enum Fallback {
     Local,
     /// It is denied, or gets this error.
     Fail(Problem),
+}
+
+/// What this node knows about the counters of some charges.
+struct KnownCounters {
+    /// One for each charge.
+    parts: Vec<Part>,
+    /// The time for private counters.
+    time: LocalTime,
+    /// When the table was read.
+    read_at: Now,
+}
+
+/// What private counters have decided about charges for which the table has no capacity.
+pub(super) struct PrivateDecision {
+    pub(super) decision: Decision,
+    pub(super) readings: Vec<Reading>,
+    pub(super) admission: Admission,
 }
 
 /// Answers the requests that get no exact decision.
@@ -132,12 +148,12 @@ impl LocalAnswers<'_> {
         };
         let mut answered =
             Answered::new(self.core, requests.item(index), view.loaded, told, admission, now);
-        // A closed node sends its callers to the others. If it watched for their earlier tries, it
-        // would never be free of arrears.
+        // A node that leaves sends its callers to the others. If it watched for their earlier
+        // tries, it would never be free of arrears.
         if matches!(fallback, Fallback::Fail(Problem::Undecided(Undecided::Stopping)))
-            && self.leave.is_closed()
+            && self.leave.refuses_billable()
         {
-            answered.is_last = false;
+            answered.is_last_attempt = false;
         }
         (fallback, Some(answered))
     }
@@ -156,7 +172,7 @@ impl LocalAnswers<'_> {
         }
 
         // A node that leaves could never bill what it admits.
-        if (self.leave.is_closed() || self.core.peers().is_removed())
+        if (self.leave.refuses_billable() || self.core.peers().is_removed())
             && item.concerns_totals(self.core.state.totals())
         {
             return Fallback::Fail(problem);
@@ -239,7 +255,8 @@ impl LocalAnswers<'_> {
             Counting::Check
         };
         let charges = requests.item(index).operands().charges;
-        let (mut parts, time, now) = self.read_parts(charges, view, now)?;
+        let KnownCounters { mut parts, time, read_at: now } =
+            self.read_counters(charges, view, now)?;
         for part in &mut parts {
             let setting = requests.item(index).when_unavailable(view.loaded, &part.charge);
             part.is_waived = setting != WhenUnavailable::Local;
@@ -282,17 +299,17 @@ impl LocalAnswers<'_> {
         Some((verdict, admission))
     }
 
-    /// Reads this node's table, with what it has admitted from memory and not flushed. Returns a
-    /// `Part` for each charge, the time for private counters, and the time at which the table was
-    /// read. `None`: the table cannot be read for these charges.
-    fn read_parts(
+    /// Reads this node's table, with what it has admitted from memory and not flushed. Returns
+    /// `None` if the table cannot be read for these charges.
+    fn read_counters(
         self,
         charges: &[Charge],
         view: ServiceView<'_>,
         now: Now,
-    ) -> Option<(Vec<Part>, LocalTime, Now)> {
-        // In this order: the clock has jumped before the node has caught up, and the table has
-        // units before they count as flushed.
+    ) -> Option<KnownCounters> {
+        // The order of these reads matters. The clock jumps before the node counts as caught up, so
+        // the clock is read later. The table gets units before they count as flushed, so the table
+        // is read later too.
         let is_early = self.core.log().is_some_and(|log| !log.has_caught_up());
         let unflushed = |charge| self.core.log().map_or(0, |log| log.unflushed(charge));
         let unflushed: Vec<u64> = charges.iter().map(unflushed).collect();
@@ -316,33 +333,32 @@ impl LocalAnswers<'_> {
             }
             Part { charge, known: Reading { fill, ..known }, is_waived: false, held }
         });
-        Some((
-            parts.collect(),
-            LocalTime { now: self.local.own_time(self.core, now), is_early },
-            now,
-        ))
+        Some(KnownCounters {
+            parts: parts.collect(),
+            time: LocalTime { now: self.local.own_time(self.core, now), is_early },
+            read_at: now,
+        })
     }
 
     /// Decides the charges of an item for which the table has no capacity, while its other limits
-    /// go on. Returns the decision, its readings, and what was added to private counters. `None`:
-    /// the charges deny the item or cannot be read, and nothing was counted.
+    /// go on. Returns `None`, and counts nothing, if the charges deny the item or cannot be read.
     pub(super) fn admit_without_capacity(
         self,
         charges: &[Charge],
         counting: Counting,
         view: ServiceView<'_>,
         now: Now,
-    ) -> Option<(Decision, Vec<Reading>, Admission)> {
+    ) -> Option<PrivateDecision> {
         let mut local = self.local.lock();
         let mut readings = Vec::new();
-        let (parts, time, _) = self.read_parts(charges, view, now)?;
+        let KnownCounters { parts, time, .. } = self.read_counters(charges, view, now)?;
         let (peeked, _) = local.decide(&parts, Counting::Peek, time, &mut readings);
         if peeked.verdict != Verdict::Allow && counting != Counting::Report {
             return None;
         }
 
         let (decision, admission) = local.decide(&parts, counting, time, &mut readings);
-        Some((decision, readings, admission))
+        Some(PrivateDecision { decision, readings, admission })
     }
 
     /// Completes an item that went on without some limits, because those were full.

@@ -1,5 +1,5 @@
-//! Leaves a [`Gap`] in the totals for a request that passes a kept limit without a charge, because
-//! the limit is off, blocked or in shadow mode.
+//! Leaves a [`Gap`] in the totals for a request that passes a limit with `keep` without a charge,
+//! because the limit is off, blocked or in shadow mode.
 
 use tollkeeper_engine::chain::are_linked;
 use tollkeeper_engine::charge::{Amend, Charge};

@@ -1,4 +1,4 @@
-//! Gives the totals of kept limits the names of their customers.
+//! Gives the totals of limits with `keep` the names of their customers.
 //!
 //! The engine knows a customer only by a key. So a request whose key has no name yet brings one:
 //!

@@ -23,6 +23,7 @@ use tollkeeper_policy::Scratch;
 use crate::observe::denial_log::AdviceTopic;
 use crate::{Service, lock};
 
+use super::arrears::Arrears;
 use super::batch::Batch;
 use super::parking_slots::Waiter;
 use super::problem::Problem;
@@ -35,7 +36,7 @@ const PARKED_MAX: u64 = 512;
 const CONNECTIONS_PER_PARKED: u64 = 4;
 
 /// How often a parked answer looks whether the node is stopping.
-const LOOK_EVERY: Nanos = Nanos::from_millis(500);
+const DRAIN_POLL_INTERVAL: Nanos = Nanos::from_millis(500);
 
 /// The slot of one parked answer, until it is sent or its caller has left.
 struct Parked {
@@ -99,14 +100,14 @@ impl Batch {
     }
 
     /// Denies all checks that were allowed with a delay, and returns their permits.
-    fn fail_delayed(&mut self, service: &Service) -> Vec<PermitId> {
+    fn fail_delayed(&mut self, arrears: Arrears<'_>) -> Vec<PermitId> {
         let mut permits = Vec::new();
         for index in 0..self.len() {
             if let ItemOutcome::Decided { decision, .. } = self.item(index).outcome()
                 && decision.delay != Nanos::ZERO
             {
                 permits.extend(decision.permit.map(|permit| permit.id));
-                service.arrears().unbill(
+                arrears.unbill(
                     self.item(index),
                     self.loaded().policy.numbering().edition,
                     decision.now,
@@ -141,39 +142,48 @@ impl Batch {
             if let Some(limit) = limit.filter(|_| decision.verdict == Verdict::Deny)
                 && limit.charging.delay.is_some_and(|delay| delay > longest || lacks_slot)
             {
-                let advice = || parking_advice(&limit.name, lacks_slot);
+                let obstacle = if lacks_slot { Obstacle::NoSlot } else { Obstacle::GatewayTimeout };
+                let advice = || parking_advice(&limit.name, obstacle);
                 service.denials().advise(AdviceTopic::Parking, decision.now.time, advice);
             }
         }
 
-        let turn = service.now().time.after(delay);
+        let turn_at = service.now().time.after(delay);
         while delay != Nanos::ZERO {
-            if service.is_draining() && delay > LOOK_EVERY {
+            if service.is_draining() && delay > DRAIN_POLL_INTERVAL {
                 // The node would be gone before the turn, and the gateway might let the request
                 // pass.
                 let mut releases = self.sibling();
-                for permit in self.fail_delayed(&service) {
+                for permit in self.fail_delayed(service.arrears()) {
                     releases.release(permit);
                 }
                 releases.decide().await;
                 break;
             }
-            sleep(Duration::from_nanos(delay.min(LOOK_EVERY).get())).await;
+            sleep(Duration::from_nanos(delay.min(DRAIN_POLL_INTERVAL).get())).await;
             // A cluster's time can stand still or step back, so `left` makes `delay` shrink anyway.
-            let left = delay.get().saturating_sub(LOOK_EVERY.get());
-            delay = turn.since(service.now().time).min(Nanos::new(left));
+            let left = delay.get().saturating_sub(DRAIN_POLL_INTERVAL.get());
+            delay = turn_at.since(service.now().time).min(Nanos::new(left));
         }
         drop(slot);
     }
 }
 
+/// Why an answer could not be parked for as long as its limit allows.
+#[derive(Clone, Copy)]
+enum Obstacle {
+    NoSlot,
+    GatewayTimeout,
+}
+
 /// Tells operators why a limit with a `delay` has denied a request. Users know parking as holding,
 /// from the flag `--http-hold`.
-fn parking_advice(limit: &str, lacks_slot: bool) -> String {
-    let reason = if lacks_slot {
-        "the node holds as many answers as it may for this key or its API"
-    } else {
-        "the gateway is not known to wait that long: raise --http-hold, or Envoy's timeout"
+fn parking_advice(limit: &str, obstacle: Obstacle) -> String {
+    let reason = match obstacle {
+        Obstacle::NoSlot => "the node holds as many answers as it may for this key or its API",
+        Obstacle::GatewayTimeout => {
+            "the gateway is not known to wait that long: raise --http-hold, or Envoy's timeout"
+        }
     };
     format!("limit `{limit}` denies requests that its `delay` would let wait, because {reason}")
 }

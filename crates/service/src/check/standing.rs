@@ -7,8 +7,7 @@
 //! | it stops in order, and has paid | that it has stopped |
 //! | the leader has asked it to leave, and it has paid | that it has left |
 //!
-//! A node that leaves is *closed*: it admits nothing on a limit with totals. These notes are never
-//! queued or stored, because they would be out of date later.
+//! These notes are never queued or stored, because they would be out of date later.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -29,11 +28,11 @@ const RENEW_AFTER_SECS: u32 = 10;
 /// How long the leader waits for a node to leave. A request may be in doubt for half of that.
 const LEAVE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// A node that is still a member after it was closed for this many looks serves again.
-const CLOSED_LOOKS_MAX: u32 = 30;
+/// A node that is still a member after it has been leaving for this many ticks serves again.
+const LEAVING_TICKS_MAX: u32 = 30;
 
-/// A request that has waited for less than this was sent after the last look.
-const SINCE_LAST_LOOK: Nanos = Nanos::from_millis(500);
+/// A request that has waited for less than this was sent after the last tick.
+const SINCE_LAST_TICK: Nanos = Nanos::from_millis(500);
 
 /// How often a wait looks whether it is over.
 const POLL_EVERY: Duration = Duration::from_millis(20);
@@ -41,15 +40,17 @@ const POLL_EVERY: Duration = Duration::from_millis(20);
 /// How far this node is with leaving. Its atomics are relaxed: each is read by itself.
 #[derive(Default)]
 pub(super) struct Leave {
-    is_closed: AtomicBool,
-    /// For how many looks the log has said that this node leaves.
-    looks: AtomicU32,
+    /// Whether the node admits nothing on limits with totals. A node that leaves or stops might
+    /// never be able to bill that.
+    refuses_billable: AtomicBool,
+    /// For how many ticks the log has said that this node leaves.
+    leaving_ticks: AtomicU32,
 }
 
 impl Leave {
     #[inline]
-    pub(super) fn is_closed(&self) -> bool {
-        self.is_closed.load(Ordering::Relaxed)
+    pub(super) fn refuses_billable(&self) -> bool {
+        self.refuses_billable.load(Ordering::Relaxed)
     }
 }
 
@@ -66,7 +67,7 @@ impl Standings<'_> {
         self.core.state.totals().lock_head().standings.get(&node).copied()
     }
 
-    /// Sends notes to the log once. The next look shows whether they have arrived.
+    /// Sends notes to the log once. The next tick shows whether they have arrived.
     pub(super) fn send_notes(self, log: &dyn Consensus, notes: &[Note<'_>]) {
         if !notes.is_empty() {
             log.perform_without_reply(&group_of(notes), self.core.loaded().policy.log_version());
@@ -96,11 +97,10 @@ impl Standings<'_> {
         Standing { since, duty: Duty::Serving }
     }
 
-    /// Does what is due for this node's standing. One call is a *look*, and they are a second
-    /// apart.
+    /// Does what is due for this node's standing. It is called at each tick, once a second.
     pub(super) fn tend(self, log: &dyn Consensus) {
         if log.is_removed() {
-            return self.leave.is_closed.store(true, Ordering::Relaxed);
+            return self.leave.refuses_billable.store(true, Ordering::Relaxed);
         }
         let Some(known) = self.standing_of(log.node()).filter(|_| !self.core.is_draining()) else {
             return;
@@ -108,10 +108,13 @@ impl Standings<'_> {
 
         let leave = self.leave;
         let is_leaving = matches!(known.duty, Duty::Leaving | Duty::Left);
-        let looks =
-            if is_leaving { leave.looks.load(Ordering::Relaxed).saturating_add(1) } else { 0 };
-        leave.looks.store(looks, Ordering::Relaxed);
-        leave.is_closed.store(is_leaving, Ordering::Relaxed);
+        let leaving_ticks = if is_leaving {
+            leave.leaving_ticks.load(Ordering::Relaxed).saturating_add(1)
+        } else {
+            0
+        };
+        leave.leaving_ticks.store(leaving_ticks, Ordering::Relaxed);
+        leave.refuses_billable.store(is_leaving, Ordering::Relaxed);
         if !is_well(log) {
             return;
         }
@@ -121,11 +124,11 @@ impl Standings<'_> {
         let due_at = known.since.saturating_add(undecided_secs(log) + RENEW_AFTER_SECS);
         let is_old = reached >= due_at && renewed != known;
         let has_all_outcomes =
-            looks > 1 && log.log_health(Some(SINCE_LAST_LOOK)) == LogHealth::Well;
+            leaving_ticks > 1 && log.log_health(Some(SINCE_LAST_TICK)) == LogHealth::Well;
         let next = match known.duty {
             Duty::Stopped(_) => renewed,
             Duty::Serving if is_old => renewed,
-            _ if looks > CLOSED_LOOKS_MAX => renewed,
+            _ if leaving_ticks > LEAVING_TICKS_MAX => renewed,
             Duty::Leaving if has_all_outcomes && self.owes_nothing() => {
                 Standing { duty: Duty::Left, ..renewed }
             }
@@ -150,12 +153,12 @@ impl Standings<'_> {
         }
     }
 
-    /// Closes a node that has drained, waits until it owes nothing, and says so in the log. It
-    /// gives up if most members are gone. The caller must bound the time.
+    /// Has a node that has drained refuse billable requests, waits until it owes nothing, and says
+    /// so in the log. It gives up if most members are gone. The caller must bound the time.
     pub async fn sign_off(self) {
         let Some(log) = self.core.log() else { return };
         let Some(run) = log.run_of(log.node()) else { return };
-        self.leave.is_closed.store(true, Ordering::Relaxed);
+        self.leave.refuses_billable.store(true, Ordering::Relaxed);
 
         while self.standing_of(log.node()).is_some() && !log.is_removed() && may_have_majority(log)
         {
@@ -171,17 +174,17 @@ impl Standings<'_> {
         }
     }
 
-    /// Has a node that is about to be removed close and pay its arrears, and waits for that.
-    /// Returns false if the node may still owe something.
+    /// Has a node that is about to be removed refuse billable requests and pay its arrears, and
+    /// waits for that. Returns false if the node may still owe something.
     pub async fn ask_to_leave(self, node: u64) -> bool {
         let Some(log) = self.core.log() else { return true };
-        let open_standing = || {
+        let unfinished_standing = || {
             self.standing_of(node)
                 .filter(|known| !known.duty.is_over() || has_restarted(log, node, *known))
         };
 
         let left = async {
-            while let Some(known) = open_standing()
+            while let Some(known) = unfinished_standing()
                 && log.presence().get(&node) == Some(&true)
             {
                 if known.duty == Duty::Serving {
@@ -191,7 +194,7 @@ impl Standings<'_> {
             }
         };
         let _ = timeout(LEAVE_TIME_MAX, left).await;
-        open_standing().is_none()
+        unfinished_standing().is_none()
     }
 }
 

@@ -21,7 +21,7 @@ impl Decider {
     /// Counts a check that was decided straight on the table. `limits` has the index in the handle
     /// of each charge's limit.
     #[inline(always)]
-    pub(super) fn keep_direct(
+    pub(super) fn add_direct_to_totals(
         &self,
         charged: Charged<'_>,
         limits: &[u16],
@@ -51,14 +51,14 @@ impl Decider {
                 && !totals.count_again(charge.key, units, second, limit.keys.shown)
             {
                 let namer = Namer { handle, with_request, loaded, now };
-                self.keep_first(&namer, position, *charge, limit, units);
+                self.add_to_new_total(&namer, position, *charge, limit, units);
             }
         }
     }
 
     /// Counts a charge that may need a new total, or a name.
     #[cold]
-    fn keep_first(
+    fn add_to_new_total(
         &self,
         namer: &Namer<'_>,
         position: usize,
@@ -88,7 +88,12 @@ impl Decider {
 
     /// Completes the totals of an item that was performed.
     #[inline(never)]
-    pub(super) fn keep(&mut self, item: ItemView<'_>, outcome: usize, loaded: &LoadedPolicy) {
+    pub(super) fn complete_totals(
+        &mut self,
+        item: ItemView<'_>,
+        outcome: usize,
+        loaded: &LoadedPolicy,
+    ) {
         let service = &*self.service;
         let totals = service.state.totals();
         let Some(handle) = item.handle(loaded) else { return };

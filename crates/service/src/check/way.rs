@@ -51,19 +51,19 @@ pub(super) struct Chooser<'a> {
     state: &'a State,
     pinned: &'a Pinned<'a>,
     /// The version of the policy that resolved the requests.
-    policy: u64,
+    policy_version: u64,
     /// Whether an earlier request goes to the log. It could free units, so the table cannot deny.
     has_logged: bool,
     /// Whether all earlier requests for the log are checks. No answer from memory may overtake
     /// another command.
     has_only_checks: bool,
-    /// Asked once, and only when needed, because it takes a lock.
+    /// Caches [`Consensus::is_in_contact`], which takes a lock. It is `None` until first needed.
     is_in_contact: Option<bool>,
     log_health: LogHealth,
     /// Whether the next request must bring the log a name for its totals.
     pub(super) brings_name: bool,
     /// Whether this node leaves its cluster, and so might never hear what the log has billed.
-    pub(super) is_closed: bool,
+    pub(super) refuses_billable: bool,
 }
 
 impl<'a> Chooser<'a> {
@@ -72,20 +72,20 @@ impl<'a> Chooser<'a> {
         log: &'a dyn Consensus,
         state: &'a State,
         pinned: &'a Pinned<'a>,
-        policy: u64,
+        policy_version: u64,
         log_health: LogHealth,
     ) -> Self {
         Self {
             log,
             state,
             pinned,
-            policy,
+            policy_version,
             has_logged: false,
             has_only_checks: true,
             is_in_contact: None,
             log_health,
             brings_name: false,
-            is_closed: false,
+            refuses_billable: false,
         }
     }
 
@@ -99,7 +99,7 @@ impl<'a> Chooser<'a> {
         readings: &mut Vec<Reading>,
     ) -> Result<Way, Problem> {
         let item = &requests.items[index];
-        if self.is_closed && requests.item(index).concerns_totals(self.state.totals()) {
+        if self.refuses_billable && requests.item(index).concerns_totals(self.state.totals()) {
             return Err(Problem::Undecided(Undecided::Stopping));
         }
         if takes_own_table(Some(self.log), item) {
@@ -122,7 +122,8 @@ impl<'a> Chooser<'a> {
             && self.has_only_checks
             && !self.brings_name
             && is_check_needing_no_id
-            && let Some(decision) = self.log.allow(charges, self.policy, stamp.now(), readings)
+            && let Some(decision) =
+                self.log.allow(charges, self.policy_version, stamp.now(), readings)
         {
             return Ok(Way::Memory(decision));
         }
@@ -155,11 +156,12 @@ impl<'a> Chooser<'a> {
 #[cold]
 fn without_log(log_health: LogHealth, item: &Item, charges: &[Charge]) -> Option<Undecided> {
     let (LogHealth::Late(cause) | LogHealth::Stalled(cause)) = log_health else { return None };
-    // Past use is spent already. Only windows could be charged with it afterwards.
-    let is_spent = charges.iter().any(|charge| charge.on.is_past_use() && charge.cost > 0);
+    // Past use is the cost of a request that was served already. Of all kinds of limits, only
+    // windows could be charged with it afterwards. So it waits for a log that is merely late.
+    let has_past_use = charges.iter().any(|charge| charge.on.is_past_use() && charge.cost > 0);
     let is_stalled = matches!(log_health, LogHealth::Stalled(_));
     let stays_out = match item.operation {
-        Operation::Check { .. } | Operation::CheckOne { .. } => is_stalled || !is_spent,
+        Operation::Check { .. } | Operation::CheckOne { .. } => is_stalled || !has_past_use,
         Operation::Amend { amend: Amend::AddCost, .. } => is_stalled,
         Operation::CheckInline(_) | Operation::OpenSession { .. } => {
             item.attempt == Attempt::NotLast

@@ -65,6 +65,17 @@ pub struct Notices {
     pub dropped: AtomicU64,
 }
 
+/// The counts of [`Notices`] at one time.
+#[derive(Clone, Copy, Debug)]
+pub struct NoticeCounts {
+    /// Notices that the receiver has taken.
+    pub delivered: u64,
+    /// Attempts that have failed.
+    pub failed: u64,
+    /// Notices that were given up.
+    pub dropped: u64,
+}
+
 struct NoticeQueue {
     sender: SyncSender<Notice>,
     /// The low 64 bits of the ids of notices that were queued. The high bits choose the set.
@@ -95,13 +106,16 @@ impl Notices {
         receiver
     }
 
-    /// How many notices were delivered, how many attempts failed, and how many notices were
-    /// dropped.
-    pub fn counts(&self) -> [u64; 3] {
-        [&self.delivered, &self.failed, &self.dropped].map(|count| count.load(Ordering::Relaxed))
+    /// How the delivery has gone so far.
+    pub fn counts(&self) -> NoticeCounts {
+        NoticeCounts {
+            delivered: self.delivered.load(Ordering::Relaxed),
+            failed: self.failed.load(Ordering::Relaxed),
+            dropped: self.dropped.load(Ordering::Relaxed),
+        }
     }
 
-    /// Why the last notice was not delivered. `None`: it was.
+    /// Why the last notice was not delivered, or `None` if it was delivered.
     pub fn failure(&self) -> Option<String> {
         lock(&self.failure).clone()
     }

@@ -1,8 +1,8 @@
 //! Callers that reach a port and get no decision. Gateways let requests pass then, and mostly say
 //! nothing. So each port counts these callers by cause, for the metrics, the log and the console.
 //!
-//! A *detail* is the text that says what happened to a caller. A *case* is the callers that share
-//! one line, and an *item* is a case for a single detail.
+//! A *detail* is the text that says what happened to a caller. The callers of one cause share a
+//! line in the log, but for some causes each detail has its own, such as each unknown command.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -23,7 +23,7 @@ const RECENT_SECONDS: u32 = 60;
 const DETAIL_CHARS_MAX: usize = 160;
 
 /// The most details of one cause that are reported by themselves at a time. Others share a line.
-const ITEMS_MAX: usize = 16;
+const DETAILS_MAX: usize = 16;
 
 /// The detail for a caller that has closed its connection, or reset its stream, too early.
 pub const LEFT_EARLY: &str = "a client has left before its answer";
@@ -103,7 +103,7 @@ impl UnservedCause {
 
     /// Whether each detail is reported by itself. A harmless command that a client tries on
     /// connecting must not hide the one that its limiter needs.
-    const fn is_itemized(self) -> bool {
+    const fn has_line_per_detail(self) -> bool {
         matches!(self, Self::UnknownCommand | Self::RefusedScript | Self::FailedCommand)
     }
 
@@ -172,7 +172,7 @@ pub struct Unserved([Tally; UnservedCause::ALL.len()]);
 struct Tally {
     count: AtomicU64,
     /// Whether a caller was described since the last line of the log. Later ones are only counted,
-    /// so a flood takes no lock. It stays false for a cause that is itemized.
+    /// so a flood takes no lock. It stays false for a cause with a line per detail.
     is_described: AtomicBool,
     cases: Mutex<Cases>,
 }
@@ -180,11 +180,11 @@ struct Tally {
 #[derive(Default)]
 struct Cases {
     /// The details that are reported by themselves, each with its count.
-    items: Vec<(Case, u64)>,
+    by_detail: Vec<(Case, u64)>,
     /// All other callers.
     rest: Case,
-    /// How many callers were counted in items, also in those that are forgotten.
-    itemized: u64,
+    /// How many callers were counted in `by_detail`, also in cases that are forgotten.
+    counted_by_detail: u64,
 }
 
 /// Callers that share a line in the log and a note in the console.
@@ -230,11 +230,15 @@ impl Unserved {
             detail.to_string().chars().take(DETAIL_CHARS_MAX).map(visible).collect();
 
         let mut cases = lock(&tally.cases);
-        let case = if cause.is_itemized() { cases.count_item(&detail) } else { &mut cases.rest };
+        let case = if cause.has_line_per_detail() {
+            cases.count_by_detail(&detail)
+        } else {
+            &mut cases.rest
+        };
         case.client = client;
         case.detail = detail;
         case.recent_seconds = RECENT_SECONDS;
-        tally.is_described.store(!cause.is_itemized(), Ordering::Relaxed);
+        tally.is_described.store(!cause.has_line_per_detail(), Ordering::Relaxed);
         tally.count.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -255,7 +259,7 @@ impl Unserved {
                 let sentence = sentence(protocol, cause, &case.detail);
                 lines.push(UnservedLine { cause, count, client: case.client, sentence });
             }
-            cases.items.retain(|(case, _)| case.recent_seconds > 0);
+            cases.by_detail.retain(|(case, _)| case.recent_seconds > 0);
         }
         lines
     }
@@ -276,27 +280,27 @@ impl Unserved {
 }
 
 impl Cases {
-    /// Counts a caller in the item with this detail, unless there are too many. Returns its case.
-    fn count_item(&mut self, detail: &str) -> &mut Case {
-        let index = self.items.iter().position(|(case, _)| case.detail == detail);
-        let index = index.unwrap_or(self.items.len());
-        if index == ITEMS_MAX {
+    /// Counts a caller in the case with this detail, unless there are too many. Returns its case.
+    fn count_by_detail(&mut self, detail: &str) -> &mut Case {
+        let index = self.by_detail.iter().position(|(case, _)| case.detail == detail);
+        let index = index.unwrap_or(self.by_detail.len());
+        if index == DETAILS_MAX {
             return &mut self.rest;
         }
 
-        if index == self.items.len() {
-            self.items.push(Default::default());
+        if index == self.by_detail.len() {
+            self.by_detail.push(Default::default());
         }
-        let (case, count) = &mut self.items[index];
+        let (case, count) = &mut self.by_detail[index];
         *count += 1;
-        self.itemized += 1;
+        self.counted_by_detail += 1;
         case
     }
 
     /// Each case with its count. `total` is that of the cause, read under the lock.
     fn with_counts(&mut self, total: u64) -> impl Iterator<Item = (&mut Case, u64)> {
-        let items = self.items.iter_mut().map(|(case, count)| (case, *count));
-        items.chain([(&mut self.rest, total - self.itemized)])
+        let by_detail = self.by_detail.iter_mut().map(|(case, count)| (case, *count));
+        by_detail.chain([(&mut self.rest, total - self.counted_by_detail)])
     }
 }
 
@@ -368,7 +372,7 @@ mod tests {
         for round in 1..=2 {
             (0..1000).for_each(|script| unserved.note(cause, None, &(round * 1000 + script)));
             let lines = unserved.tick(Protocol::Resp);
-            let expected = [1; ITEMS_MAX].into_iter().chain([1000 - ITEMS_MAX as u64]);
+            let expected = [1; DETAILS_MAX].into_iter().chain([1000 - DETAILS_MAX as u64]);
             assert!(lines.iter().map(|line| line.count).eq(expected));
             assert!(lines[0].sentence.contains(&format!(": {round}000;")));
             assert!((0..RECENT_SECONDS).all(|_| unserved.tick(Protocol::Resp).is_empty()));

@@ -15,8 +15,8 @@ pub fn perhaps(after: &str) -> String {
     format!("perhaps {after}, because the cluster did not answer")
 }
 
-/// The words for many changes like this one, to follow their number. They come in pieces, so that
-/// labels can be compared without an allocation.
+/// The words for many changes like this one, to follow their number, as in `12 overrides of
+/// shop.orders set`. They come in pieces, so that labels can be compared without an allocation.
 pub(super) fn label(change: &OperatorChange) -> [&str; 5] {
     match change {
         OperatorChange::SetOverride(OverrideRecord { api, limit, .. }) => {
@@ -51,10 +51,25 @@ pub(super) fn label(change: &OperatorChange) -> [&str; 5] {
     }
 }
 
+/// The thing that a change concerns, in words.
+struct Target {
+    /// Its name, such as `principal billing`.
+    what: String,
+    /// Its state before the change.
+    before: String,
+}
+
+impl Target {
+    /// A target whose earlier state the log does not show.
+    fn named(what: &str) -> Self {
+        Self { what: what.to_owned(), before: String::new() }
+    }
+}
+
 /// Describes a change that is not made yet.
 pub(super) fn describe(core: &Core, change: &OperatorChange) -> ChangeText {
     let loaded = core.policy.load();
-    let ((what, before), after) = match change {
+    let (Target { what, before }, after) = match change {
         OperatorChange::SetOverride(record) => {
             let OverrideRecord { api, limit, key, layer, .. } = record;
             (
@@ -68,7 +83,7 @@ pub(super) fn describe(core: &Core, change: &OperatorChange) -> ChangeText {
         ),
         OperatorChange::PutIdentity(put) if is_transition(&put.attribute) => {
             let what = format!("last used calendar window of an account of {}", put.api);
-            ((what, String::new()), "kept to its end".to_owned())
+            (Target::named(&what), "kept to its end".to_owned())
         }
         OperatorChange::PutIdentity(Identity { api, attribute, value, account }) => {
             (identity_before(&loaded, api, attribute, value), account_text(attribute, account))
@@ -81,13 +96,13 @@ pub(super) fn describe(core: &Core, change: &OperatorChange) -> ChangeText {
         }
         OperatorChange::RemovePrincipal(name) => (principal_before(&loaded, name), none()),
         OperatorChange::Batch(changes) => {
-            (("records".to_owned(), String::new()), format!("{} changed", changes.len()))
+            (Target::named("records"), format!("{} changed", changes.len()))
         }
         OperatorChange::Credits(orders) => {
-            (("credits".to_owned(), String::new()), describe_orders(core, orders))
+            (Target::named("credits"), describe_orders(core, orders))
         }
         OperatorChange::SetCounters(set) => {
-            (("counters".to_owned(), String::new()), format!("{} used", set.used))
+            (Target::named("counters"), format!("{} used", set.used))
         }
     };
     ChangeText { what, before, after }
@@ -101,29 +116,24 @@ fn override_before(
     limit: &str,
     key: Option<&[(String, String)]>,
     layer: u8,
-) -> (String, String) {
+) -> Target {
     let stored = loaded.overrides().records().get(layer_id(override_id(api, limit, key), layer));
     let running = stored.filter(|set| !set.record.has_ended(core.now().utc));
     let before = running.map_or_else(none, |set| override_text(&set.record));
 
     let whom = whom(&loaded.policy, api, key);
     let on_top = if layer > 0 { " on top" } else { "" };
-    (format!("override{on_top} of {api}.{limit} for {whom}"), before)
+    Target { what: format!("override{on_top} of {api}.{limit} for {whom}"), before }
 }
 
 /// The name of a principal, and its present state.
-fn principal_before(loaded: &LoadedPolicy, name: &str) -> (String, String) {
+fn principal_before(loaded: &LoadedPolicy, name: &str) -> Target {
     let before = loaded.principals.named(name).map_or_else(none, principal_text);
-    (format!("principal {name}"), before)
+    Target { what: format!("principal {name}"), before }
 }
 
 /// The name of an identity or of an account's record, and its present state.
-fn identity_before(
-    loaded: &LoadedPolicy,
-    api: &str,
-    attribute: &str,
-    hash: &[u8],
-) -> (String, String) {
+fn identity_before(loaded: &LoadedPolicy, api: &str, attribute: &str, hash: &[u8]) -> Target {
     let before = loaded.identities.get(api, attribute, hash);
     let before = before.map_or_else(none, |before| account_text(attribute, &before.into()));
 
@@ -134,7 +144,7 @@ fn identity_before(
     } else {
         format!("identity {api}.{attribute} {}", short_hash(hash))
     };
-    (what, before)
+    Target { what, before }
 }
 
 fn none() -> String {

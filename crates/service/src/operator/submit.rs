@@ -319,6 +319,23 @@ impl<'a> AuditLines<'a> {
         }
     }
 
+    /// Logs one line for many changes, if there are any. `word` says how sure their result is.
+    fn log_summary(
+        &self,
+        counts: &BTreeMap<String, usize>,
+        before: &str,
+        word: fn(&str) -> String,
+    ) {
+        let total: usize = counts.values().sum();
+        if total == 0 {
+            return;
+        }
+
+        let counts: Vec<_> = counts.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
+        let what = format!("{total} records at once");
+        self.log(ChangeText { what, before: before.to_owned(), after: word(&counts.join(", ")) });
+    }
+
     fn log(&self, ChangeText { what, before, after }: ChangeText) {
         self.submitter.audit.push(Changed { by: self.by.clone(), what, before, after });
     }
@@ -331,15 +348,7 @@ impl Drop for AuditLines<'_> {
         }
 
         let Some(Summary { before, made, pending }) = self.summary.take() else { return };
-        for (counts, is_sure) in [(made, true), (pending, false)] {
-            let total: usize = counts.values().sum();
-            let counts: Vec<_> =
-                counts.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
-            let after = if is_sure { counts.join(", ") } else { perhaps(&counts.join(", ")) };
-            if total > 0 {
-                let what = format!("{total} records at once");
-                self.log(ChangeText { what, before: before.clone(), after });
-            }
-        }
+        self.log_summary(&made, &before, str::to_owned);
+        self.log_summary(&pending, &before, perhaps);
     }
 }

@@ -201,7 +201,7 @@ impl<'a> RefusedItem<'a> {
         let counting = if is_report { Counting::Report } else { Counting::Check };
         let charges: Vec<Charge> =
             indexes.iter().map(|charge_index| self.requests.charges[*charge_index]).collect();
-        let Some((decision, readings, admission)) =
+        let Some(private) =
             service.local_answers().admit_without_capacity(&charges, counting, view, now)
         else {
             return Verdict::Deny;
@@ -210,13 +210,13 @@ impl<'a> RefusedItem<'a> {
         let readings = indexes
             .iter()
             .map(|charge_index| charge_index - item.charges.start)
-            .zip(readings)
+            .zip(private.readings)
             .collect();
         self.requests.private.push(PrivateCharges {
             item: self.index,
             readings,
-            delay: decision.delay,
-            admission,
+            delay: private.decision.delay,
+            admission: private.admission,
         });
         Verdict::Allow
     }

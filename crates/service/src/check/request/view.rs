@@ -86,7 +86,7 @@ impl<'a> ItemView<'a> {
         self.command().id()
     }
 
-    /// Calls `take` with each part of the item for which a kept limit is off.
+    /// Calls `take` with each part of the item for which a limit with `keep` is off.
     #[inline]
     pub(crate) fn with_unbilled_parts(self, take: &mut dyn FnMut(&RequestPart<'_>)) {
         let parts = match self.stored().operation {

@@ -1,9 +1,9 @@
 //! Finds APIs whose limits deny nothing, because of the gateway or an override. Their checks all
 //! succeed, so nothing else would tell.
 //!
-//! A *report* is what a gateway tells after a request. A *sign* is a match or a report, and a *run*
-//! is the checks since the last sign. For example, after 1,000 checks with 100 reports the usual
-//! run is 10, so an alarm needs a run of 200 checks that has lasted a minute.
+//! An alarm needs an unusually long [`Streak`] of checks that match no limit, or whose result the
+//! gateway does not report. For example, after 1,000 checks with 100 reports the usual streak is
+//! 10, so an alarm needs a streak of 200 checks that has lasted a minute.
 
 use std::collections::BTreeMap;
 
@@ -18,15 +18,15 @@ use crate::Service;
 /// An alarm needs this many checks in a row that match no limit, or that no report follows.
 const CHECKS_MIN: u64 = 50;
 
-/// The run must also be this many times as long as the API's usual run between two matches or
+/// The streak must also be this many times as long as the API's usual streak between two matches or
 /// reports. An API may limit only one rare route, and a gateway may report only failures.
-const USUAL_RUNS_MIN: u64 = 20;
+const USUAL_STREAKS_MIN: u64 = 20;
 
-/// A few matches or reports say little about the usual run. After only one, the usual run is taken
-/// to be this many times as long as it was.
+/// A few matches or reports say little about the usual streak. After only one, the usual streak is
+/// taken to be this many times as long as it was.
 const MARGIN_MAX: u64 = 5;
 
-/// The run must have lasted this many seconds, because a report follows the answer.
+/// The streak must have lasted this many seconds, because a report follows the answer.
 const SECONDS_MIN: u64 = 10;
 
 /// Replaces [`SECONDS_MIN`] if the API has had matches or reports before.
@@ -85,22 +85,23 @@ type AlarmKey = (ApiAlarm, usize);
 /// The alarms of all APIs. Times are seconds of uptime.
 #[derive(Default)]
 pub(super) struct ApiAlarms {
-    /// Runs of checks without a match, by the number of the API.
-    unmatched: BTreeMap<usize, Run>,
-    unreported: BTreeMap<LimitId, Run>,
+    /// Streaks of checks without a match, by the number of the API.
+    unmatched: BTreeMap<usize, Streak>,
+    unreported: BTreeMap<LimitId, Streak>,
     /// The sentences of the raised alarms, each with the time at which it was last logged.
     raised: BTreeMap<AlarmKey, BTreeMap<String, u64>>,
 }
 
 /// The checks since the last sign that all is well: a match, or a report.
 #[derive(Default)]
-struct Run {
+struct Streak {
+    /// How many matches or reports there have been.
     signs: u64,
     /// The count of checks at the last sign.
     checks_before: u64,
     /// The count of checks when the counts were last read.
     checks: u64,
-    /// The times of the run's first and last check.
+    /// The times of the streak's first and last check.
     first_at: Option<u64>,
     last_at: u64,
 }
@@ -119,21 +120,20 @@ impl ApiAlarms {
             let unreported = self.unreported(service, api, now);
             let dropped = dropped_costs(api, &dropping);
             let findings = service.sampler().findings(&loaded.policy, api);
-            let [absent, proxied] =
-                [FindingKind::NoAttribute, FindingKind::ProxyAsClient].map(|kind| {
-                    let alike = findings.iter().filter(|finding| finding.kind == kind);
-                    alike.map(|finding| finding.sentence.clone()).collect()
-                });
+            let sentences_of = |kind: FindingKind| {
+                let alike = findings.iter().filter(|finding| finding.kind == kind);
+                alike.map(|finding| finding.sentence.clone()).collect()
+            };
             let found = [
-                Vec::from_iter(unmatched),
-                Vec::from_iter(off),
-                unreported,
-                dropped,
-                absent,
-                proxied,
+                (ApiAlarm::Unmatched, Vec::from_iter(unmatched)),
+                (ApiAlarm::SwitchedOff, Vec::from_iter(off)),
+                (ApiAlarm::NoReports, unreported),
+                (ApiAlarm::DroppedCosts, dropped),
+                (ApiAlarm::NoAttribute, sentences_of(FindingKind::NoAttribute)),
+                (ApiAlarm::ProxyAsClient, sentences_of(FindingKind::ProxyAsClient)),
             ];
 
-            for (alarm, sentences) in ApiAlarm::ALL.into_iter().zip(found) {
+            for (alarm, sentences) in found {
                 let key = (alarm, api.api_number());
                 for sentence in sentences {
                     let logged_at = before.get(&key).and_then(|logged| logged.get(&sentence));
@@ -148,12 +148,12 @@ impl ApiAlarms {
         due
     }
 
-    /// Whether an alarm was raised at the last look.
+    /// Whether an alarm was raised at the last update.
     pub(super) fn is_raised(&self, alarm: ApiAlarm, api: usize) -> bool {
         self.raised.contains_key(&(alarm, api))
     }
 
-    /// The sentences of the alarms that were raised at the last look.
+    /// The sentences of the alarms that were raised at the last update.
     pub(super) fn sentences(&self) -> impl Iterator<Item = String> {
         self.raised.values().flat_map(BTreeMap::keys).cloned()
     }
@@ -171,13 +171,14 @@ impl ApiAlarms {
                 + cells.sum(|worker| &worker.limit(*id).shadow_deny)
         });
 
-        let run = self.unmatched.entry(api.api_number()).or_default();
+        let streak = self.unmatched.entry(api.api_number()).or_default();
         if is_off {
             // A limit that is off matches nothing, which is not the gateway's fault.
-            *run = Run { signs: run.signs, checks_before: checks, checks, ..Run::default() };
+            *streak =
+                Streak { signs: streak.signs, checks_before: checks, checks, ..Streak::default() };
         }
 
-        run.observe(checks, matches.sum(), now).then(|| {
+        streak.observe(checks, matches.sum(), now).then(|| {
             format!(
                 "requests to `{}` match no limit, so they all pass: give `tollkeeper explain` the \
                  method and the path that the gateway sends",
@@ -198,7 +199,7 @@ impl ApiAlarms {
             let reports = cells.sum(|worker| worker.reports(api.api_number()));
             // A counter shows that the limit is charged, if only through another node.
             let is_charged_elsewhere = reports == 0 && service.state.table().keys_of(limit.id) > 0;
-            let run = self.unreported.entry(limit.id).or_default();
+            let streak = self.unreported.entry(limit.id).or_default();
 
             let (needs, harm) = if limit.charging.counts_reports() {
                 ("counts only", "denies nothing")
@@ -207,7 +208,7 @@ impl ApiAlarms {
             };
 
             let is_reported_elsewhere = is_charged_elsewhere && limit.charging.counts_reports();
-            if run.observe(checks, reports, now) && !is_reported_elsewhere {
+            if streak.observe(checks, reports, now) && !is_reported_elsewhere {
                 sentences.push(format!(
                     "the limit `{}.{}` {needs} reports, but at this node its API has had checks \
                      and no report: unless other nodes get them, it {harm}; have the gateway \
@@ -224,8 +225,8 @@ impl ApiAlarms {
     }
 }
 
-impl Run {
-    /// Notes the counts since the start. Returns whether the run is reason for an alarm.
+impl Streak {
+    /// Notes the counts since the start. Returns whether the streak is reason for an alarm.
     fn observe(&mut self, checks: u64, signs: u64, now: u64) -> bool {
         // A count falls when its number passes to another name.
         if signs != self.signs || checks < self.checks {
@@ -239,7 +240,7 @@ impl Run {
         // The margin falls from `MARGIN_MAX` to 1 as matches or reports (`signs`) add up.
         let margin = (MARGIN_MAX / signs.max(1)).max(1);
         let usual = (self.checks_before / signs.max(1)).saturating_mul(margin);
-        let checks_min = CHECKS_MIN.max(usual.saturating_mul(USUAL_RUNS_MIN));
+        let checks_min = CHECKS_MIN.max(usual.saturating_mul(USUAL_STREAKS_MIN));
         let seconds_min = if signs == 0 { SECONDS_MIN } else { SECONDS_MIN_AGAIN };
         checks.saturating_sub(self.checks_before) >= checks_min
             && self.first_at.is_some_and(|at| now >= at + seconds_min)
@@ -300,8 +301,8 @@ mod tests {
 
     /// The first and the last second with an alarm, given the counts of checks and signs at each.
     fn alarm(counts: fn(u64) -> [u64; 2]) -> Option<[u64; 2]> {
-        let mut run = Run::default();
-        let is_raised = |now: &u64| run.observe(counts(*now)[0], counts(*now)[1], *now);
+        let mut streak = Streak::default();
+        let is_raised = |now: &u64| streak.observe(counts(*now)[0], counts(*now)[1], *now);
         let raised: Vec<u64> = (0..2000).filter(is_raised).collect();
         Some([*raised.first()?, *raised.last()?])
     }

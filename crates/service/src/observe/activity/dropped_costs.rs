@@ -3,7 +3,8 @@
 //! Such a gateway checks a request at cost 0 or 1, sends its tokens in a second check, and ignores
 //! that answer. A limit without `charge = "debt"` does not charge tokens that do not fit, so the
 //! next request passes too. Nothing marks the second check. So a denied cost starts a watch on its
-//! [subject], and the watch counts *rounds*: a cheap check passes, and then a cost is denied.
+//! [subject], and the watch counts pairs of checks: a cheap check passes, and then a cost is
+//! denied.
 //!
 //! | a check that is no denied cost | takes |
 //! | --- | --- |
@@ -30,15 +31,16 @@ const WATCH_SECONDS_MAX: u64 = 600;
 /// An alarm ends this many seconds after the pattern was last seen.
 const ALARM_SECONDS: u64 = 600;
 
-/// An alarm needs this many rounds that begin at cost 0.
-const FREE_ROUNDS_MIN: u64 = 5;
+/// An alarm needs this many pairs that begin at cost 0.
+const FREE_PAIRS_MIN: u64 = 5;
 
 /// It needs this many instead if they begin at cost 1, because a client with cheap and costly
-/// requests also has a few such rounds.
-const PAID_ROUNDS_MIN: u64 = 16;
+/// requests also has a few such pairs.
+const PAID_PAIRS_MIN: u64 = 16;
 
 /// After a check at cost 1, a smaller cost is more likely the price of a request than its tokens.
 const TOKENS_MIN: u64 = 20;
+
 /// The subject of a slot without a watch.
 const NO_SUBJECT: u64 = 0;
 
@@ -75,19 +77,19 @@ struct Findings {
 struct CostWatch {
     limit: LimitId,
     started_at: u64,
-    rounds: Rounds,
+    pairs: Pairs,
 }
 
 /// The checks of one subject since a cost was denied.
 #[derive(Default)]
-struct Rounds {
+struct Pairs {
     /// The cost of the last check, if it was 0 or 1.
     opening_cost: Option<u64>,
     cheap_checks: u64,
     costly_checks: u64,
-    /// Rounds that began at cost 0.
+    /// Pairs that began at cost 0.
     free: u64,
-    /// Rounds that began at cost 1.
+    /// Pairs that began at cost 1.
     paid: u64,
 }
 
@@ -136,8 +138,7 @@ impl DroppedCosts {
         let Ok(mut findings) = self.findings.try_lock() else { return };
         let now = findings.looked_at;
         if starts_watch {
-            let watch =
-                CostWatch { limit: check.limit, started_at: now, rounds: Rounds::default() };
+            let watch = CostWatch { limit: check.limit, started_at: now, pairs: Pairs::default() };
             findings.watches[slot] = Some(watch);
             self.subjects[slot].store(subject, Ordering::Relaxed);
             self.limits.fetch_or(limit_bit(check.limit), Ordering::Relaxed);
@@ -151,8 +152,8 @@ impl DroppedCosts {
             return;
         }
 
-        watch.rounds.count(check);
-        if check.is_denied_cost() && watch.rounds.show_pattern() {
+        watch.pairs.count(check);
+        if check.is_denied_cost() && watch.pairs.show_pattern() {
             findings.seen_at.insert(check.limit, now);
         }
     }
@@ -165,7 +166,7 @@ impl GatewayCheck {
     }
 }
 
-impl Rounds {
+impl Pairs {
     fn count(&mut self, check: GatewayCheck) {
         if check.cost <= 1 {
             self.cheap_checks += 1;
@@ -184,7 +185,7 @@ impl Rounds {
     fn show_pattern(&self) -> bool {
         // Each request has one check of each sort, but some fail, still run, or reach other nodes.
         let are_paired = self.cheap_checks.abs_diff(self.costly_checks) <= self.cheap_checks / 4;
-        self.free >= FREE_ROUNDS_MIN || (self.paid >= PAID_ROUNDS_MIN && are_paired)
+        self.free >= FREE_PAIRS_MIN || (self.paid >= PAID_PAIRS_MIN && are_paired)
     }
 }
 

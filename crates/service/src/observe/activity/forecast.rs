@@ -1,5 +1,5 @@
 //! Predicts when a counter will run out at the rate at which it is being used. It reads no clock
-//! and no table: callers pass the time and a *reading*, which is the counter's state.
+//! and no table: callers pass the time and the counter's [`Reading`].
 //!
 //! Counters have no history, so the rate comes from one of two sources:
 //!
@@ -56,6 +56,12 @@ struct CounterSample {
     limit: u64,
 }
 
+/// So many units were used in so many nanoseconds.
+struct UseRate {
+    units: u64,
+    nanos: u64,
+}
+
 /// What operators have seen of some counters.
 #[derive(Default)]
 pub(super) struct Forecasts(HashMap<Key, VecDeque<CounterSample>>);
@@ -78,10 +84,12 @@ impl Forecasts {
 
         let is_watched = first.is_some_and(|first| now.since(first.at) >= WATCH_TIME_MIN);
         let lasts_or_unknown = if is_watched { Forecast::Lasts } else { Forecast::Unknown };
-        let growth = first
-            .map(|sample| (sample.remaining.saturating_sub(remaining), now.since(sample.at).get()));
-        let rate = growth.filter(|(units, _)| *units >= CHANGE_MIN).or_else(|| average(reading));
-        let Some((units, nanos)) = rate else { return lasts_or_unknown };
+        let growth = first.map(|sample| UseRate {
+            units: sample.remaining.saturating_sub(remaining),
+            nanos: now.since(sample.at).get(),
+        });
+        let rate = growth.filter(|rate| rate.units >= CHANGE_MIN).or_else(|| average(reading));
+        let Some(UseRate { units, nanos }) = rate else { return lasts_or_unknown };
 
         let runs_out_after = u128::from(remaining) * u128::from(nanos) / u128::from(units);
         let resets_after = match (reading.fill, reading.quota) {
@@ -115,8 +123,8 @@ impl Forecasts {
     }
 }
 
-/// The units that were used since a window opened, and the nanoseconds since then.
-fn average(reading: &Reading) -> Option<(u64, u64)> {
+/// The rate since a counter's window opened.
+fn average(reading: &Reading) -> Option<UseRate> {
     let Fill::Window { used: used @ CHANGE_MIN.., ends_after, .. } = reading.fill else {
         return None;
     };
@@ -129,5 +137,5 @@ fn average(reading: &Reading) -> Option<(u64, u64)> {
         }
         _ => return None,
     };
-    Some((used, length.saturating_sub(ends_after.get())))
+    Some(UseRate { units: used, nanos: length.saturating_sub(ends_after.get()) })
 }

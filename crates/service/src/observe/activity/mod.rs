@@ -131,7 +131,8 @@ pub struct MemberBudget {
     pub planned: u64,
     /// What it can take now.
     pub max: u64,
-    /// The bytes that each memory pool of the node's table holds.
+    /// The bytes that each memory pool of the node's table has allocated. This is the table's
+    /// `Footprint`, in the form that nodes send.
     pub held: [u64; 6],
 }
 
@@ -216,10 +217,20 @@ impl Activity {
     }
 }
 
+/// The place of a limit in a list. Each field is a negated power of ten, so that higher rates come
+/// first: 2,500 checks a second give -3.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Urgency {
+    by_denied: i32,
+    by_allowed: i32,
+}
+
 impl Load {
     /// Sorts limits: first those that deny, then those that are busy. Only powers of ten count, so
     /// that the rows of a table rarely change places.
-    pub fn urgency(&self) -> [i32; 2] {
-        [self.rates.denied, self.rates.allowed].map(|rate| -rate.log10().floor() as i32)
+    pub fn urgency(&self) -> Urgency {
+        let [by_denied, by_allowed] =
+            [self.rates.denied, self.rates.allowed].map(|rate| -rate.log10().floor() as i32);
+        Urgency { by_denied, by_allowed }
     }
 }

@@ -33,7 +33,7 @@ pub enum Ranking {
 
 impl Ranking {
     /// The most keys that are left after a trim. A summary has capacity for twice as many.
-    const fn kept(self) -> usize {
+    const fn retained_max(self) -> usize {
         match self {
             Self::Denied => 512,
             Self::Nearest => 256,
@@ -118,10 +118,10 @@ impl Summary {
     /// A summary with preallocated memory, for a thread that decides requests.
     pub(super) fn preallocated(ranking: Ranking) -> Self {
         let mut summary = Self::new(ranking);
-        let capacity = 2 * ranking.kept();
+        let capacity = 2 * ranking.retained_max();
         summary.offenders.reserve_exact(capacity);
         summary.indexes.reserve(capacity);
-        summary.floors.reserve(ranking.kept());
+        summary.floors.reserve(ranking.retained_max());
         summary.ranks.reserve_exact(capacity);
         summary
     }
@@ -178,7 +178,7 @@ impl Summary {
     fn insert(&mut self, limit: LimitId, key: u64, score: u64, subject: &dyn Fn() -> Subject) {
         let offender = Offender { key, score, error: 0, subject: subject() };
         self.push(offender.with_unseen(self.ranking, self.floor(limit)));
-        if self.offenders.len() >= 2 * self.ranking.kept() {
+        if self.offenders.len() >= 2 * self.ranking.retained_max() {
             self.trim();
         }
     }
@@ -214,7 +214,7 @@ impl Summary {
     /// the second best, and so on.
     fn trim(&mut self) {
         let Self { ranking, offenders, indexes, floors, ranks } = self;
-        if offenders.len() <= ranking.kept() {
+        if offenders.len() <= ranking.retained_max() {
             return;
         }
 
@@ -232,8 +232,8 @@ impl Summary {
             }
         }
 
-        ranks.select_nth_unstable(ranking.kept());
-        for (_, Reverse(score), limit) in &ranks[ranking.kept()..] {
+        ranks.select_nth_unstable(ranking.retained_max());
+        for (_, Reverse(score), limit) in &ranks[ranking.retained_max()..] {
             let floor = floors.entry(*limit).or_default();
             *floor = *score.max(floor);
         }

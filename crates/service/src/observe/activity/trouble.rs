@@ -15,7 +15,7 @@ use super::local_answers::LOCAL_ANSWERS;
 const RECENT: Nanos = Nanos::from_secs(60);
 
 /// From this percentage of its counters on, the table or a limit is nearly full.
-const FULL_PERCENT: u64 = 90;
+const NEARLY_FULL_PERCENT: u64 = 90;
 
 /// The node's problems, the worst first. Each has the number of affected requests, or 0.
 pub(super) fn trouble(service: &Service) -> Vec<(String, u64)> {
@@ -86,7 +86,7 @@ pub(super) fn conditions(service: &Service) -> Vec<String> {
 }
 
 fn is_nearly_full(used: u64, max: u64) -> bool {
-    used.saturating_mul(100) >= max.saturating_mul(FULL_PERCENT)
+    used.saturating_mul(100) >= max.saturating_mul(NEARLY_FULL_PERCENT)
 }
 
 /// The alarms for all parts of the state that are nearly full.

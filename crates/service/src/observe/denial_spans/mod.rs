@@ -273,6 +273,15 @@ impl Pending {
     }
 }
 
+/// Which tallies [`DenialSpans::collect`] takes from the threads.
+#[derive(Clone, Copy, Debug)]
+pub enum Tallies {
+    /// All that have counted something.
+    All,
+    /// Only those that are filling up.
+    Urgent,
+}
+
 impl DenialSpans {
     pub(super) fn new(seed: &Seed) -> Self {
         let names = KeySpace::derive(seed, [&b"name"[..]]);
@@ -353,13 +362,14 @@ impl DenialSpans {
         }
     }
 
-    /// Adds the tallies of threads to `pending`: all of them if `takes_all`, or else only the
-    /// tallies that are filling up.
-    pub fn collect(&self, policy: &Policy, pending: &mut Pending, takes_all: bool) {
+    /// Adds the tallies of threads to `pending`.
+    pub fn collect(&self, policy: &Policy, pending: &mut Pending, which: Tallies) {
         let Some(sketch) = self.sketch.get() else { return };
         pending.learn_causes(policy);
-        let may_stay =
-            |tally: &Tally| if takes_all { tally.is_empty() } else { !tally.is_urgent() };
+        let may_stay = |tally: &Tally| match which {
+            Tallies::All => tally.is_empty(),
+            Tallies::Urgent => !tally.is_urgent(),
+        };
         self.mailboxes.collect(may_stay, Tally::new, |tally| {
             sketch.age(tally.sketched());
             pending.add(tally, sketch);

@@ -8,12 +8,12 @@ use crate::engine::quota::Kind;
 use crate::policy::{Handle, Limit, Mode, Origin, REQUESTS};
 
 use super::log::{DURATION, Log};
-use super::run::Run;
 use super::tally::Cause;
+use super::trial::Trial;
 
 /// Something that the policy needs, and that no request of the log has.
 #[derive(Serialize, PartialEq)]
-pub(super) struct Gap {
+pub(super) struct Omission {
     /// An attribute, a meter or `duration`.
     pub(super) lacks: String,
     /// The limits that could not be replayed without it.
@@ -22,7 +22,7 @@ pub(super) struct Gap {
     pub(super) effect: String,
 }
 
-impl Gap {
+impl Omission {
     fn new(lacks: &str, handle: &Handle, needs: impl Fn(&Limit) -> bool, effect: &str) -> Self {
         let limits = handle.limits().iter().filter(|limit| limit.mode != Mode::Off && needs(limit));
         let mut limits: Vec<String> = limits.map(|limit| limit.name.to_string()).collect();
@@ -45,79 +45,87 @@ fn is_per(limit: &Limit, name: &str) -> bool {
 }
 
 /// All that one policy needs and the log lacks.
-pub(super) fn find(run: &Run<'_>, log: &Log) -> Vec<Gap> {
-    let handle = run.handle;
-    let reached = ReachedLimits::of(run);
+pub(super) fn find(trial: &Trial<'_>, log: &Log) -> Vec<Omission> {
+    let handle = trial.handle;
+    let reached = ReachedLimits::of(trial);
 
-    let mut gaps: Vec<Gap> = run.lacking().map(|name| attribute_gap(run, &reached, name)).collect();
+    let mut omissions: Vec<Omission> =
+        trial.lacking().map(|name| omitted_attribute(trial, &reached, name)).collect();
 
     for (meter, name) in (0..).zip(handle.meters()) {
         let mut limits = handle.limits().iter().filter(|limit| limit.pricing.meter == meter);
         if limits.any(|limit| !has_amounts(handle, limit, log)) {
             let effect = "Requests cost nothing there.";
-            gaps.push(Gap::new(name, handle, |limit| limit.pricing.meter == meter, effect));
+            omissions.push(Omission::new(
+                name,
+                handle,
+                |limit| limit.pricing.meter == meter,
+                effect,
+            ));
         }
     }
 
     if log.survey.with_duration == 0 {
         let effect = "Permits are given back at once.";
-        let gap = Gap::new(DURATION, handle, |limit| limit.kind() == Kind::Concurrent, effect);
-        if !gap.limits.is_empty() {
-            gaps.push(gap);
+        let omission =
+            Omission::new(DURATION, handle, |limit| limit.kind() == Kind::Concurrent, effect);
+        if !omission.limits.is_empty() {
+            omissions.push(omission);
         }
     }
 
     if !log.has_attribute("path") {
-        let needs_path = |limit: &Limit| reached.misses(limit) && !is_left_out(run, limit);
-        let gap = Gap::new("path", handle, needs_path, "Every request is taken for `GET /`.");
-        if !gap.limits.is_empty() {
-            gaps.push(gap);
+        let needs_path = |limit: &Limit| reached.misses(limit) && !is_left_out(trial, limit);
+        let omission =
+            Omission::new("path", handle, needs_path, "Every request is taken for `GET /`.");
+        if !omission.limits.is_empty() {
+            omissions.push(omission);
         }
     }
-    gaps
+    omissions
 }
 
 /// The names of the limits that have counted some request.
 struct ReachedLimits(BTreeSet<String>);
 
 impl ReachedLimits {
-    fn of(run: &Run<'_>) -> Self {
-        let counts = run.tally.customers.iter().flat_map(|customer| &customer.causes);
+    fn of(trial: &Trial<'_>) -> Self {
+        let counts = trial.tally.customers.iter().flat_map(|customer| &customer.causes);
         let causes: BTreeSet<Cause> = counts.map(|counts| counts.cause).collect();
-        Self(causes.into_iter().map(|cause| run.name_of(cause)).collect())
+        Self(causes.into_iter().map(|cause| trial.name_of(cause)).collect())
     }
 
-    /// Whether a limit has counted nothing. For a fallback, that is no sign of a gap.
+    /// Whether a limit has counted nothing. For a fallback, that is normal.
     fn misses(&self, limit: &Limit) -> bool {
         !limit.chain.is_fallback && !self.0.contains(&limit.qualified_name())
     }
 }
 
-fn attribute_gap(run: &Run<'_>, reached: &ReachedLimits, name: &str) -> Gap {
-    let effect = if is_recorded(run.handle, name) {
+fn omitted_attribute(trial: &Trial<'_>, reached: &ReachedLimits, name: &str) -> Omission {
+    let effect = if is_recorded(trial.handle, name) {
         "It has its default, if there is one. --identities or --backup give each key its own."
     } else {
         "Conditions and rules see requests without it."
     };
-    Gap::new(name, run.handle, |limit| needs_attribute(run, reached, limit, name), effect)
+    Omission::new(name, trial.handle, |limit| needs_attribute(trial, reached, limit, name), effect)
 }
 
 /// Whether the lack of an attribute may be why a limit could not be replayed.
-fn needs_attribute(run: &Run<'_>, reached: &ReachedLimits, limit: &Limit, name: &str) -> bool {
+fn needs_attribute(trial: &Trial<'_>, reached: &ReachedLimits, limit: &Limit, name: &str) -> bool {
     let is_missed = reached.misses(limit);
     let for_key = is_per(limit, name) && is_missed;
     let for_condition =
-        run.handle.slots().is_condition(limit, name) && (name == "status" || is_missed);
+        trial.handle.slots().is_condition(limit, name) && (name == "status" || is_missed);
 
     // If its key does not explain why a limit was left out, any lacking attribute may.
-    let lacks_key = run.lacking().any(|lacking| is_per(limit, lacking));
-    let is_unexplained = is_left_out(run, limit) && !lacks_key;
+    let lacks_key = trial.lacking().any(|lacking| is_per(limit, lacking));
+    let is_unexplained = is_left_out(trial, limit) && !lacks_key;
 
     for_key || for_condition || is_unexplained
 }
 
-fn is_left_out(run: &Run<'_>, limit: &Limit) -> bool {
-    run.left_out.contains(&*limit.name)
+fn is_left_out(trial: &Trial<'_>, limit: &Limit) -> bool {
+    trial.left_out.contains(&*limit.name)
 }
 
 /// Whether the logs tell what a limit charges. One meter is enough to replay a weighted sum.
@@ -127,9 +135,9 @@ fn has_amounts(handle: &Handle, limit: &Limit, log: &Log) -> bool {
     })
 }
 
-/// What a gateway must log for the gaps, under the names by which a replay finds it.
-pub(super) fn fields_for(run: &Run<'_>, gaps: &[Gap]) -> Vec<String> {
-    gaps.iter().filter_map(|gap| field_for(run.handle, &gap.lacks)).collect()
+/// What a gateway must log for the omissions, under the names by which a replay finds it.
+pub(super) fn fields_for(trial: &Trial<'_>, omissions: &[Omission]) -> Vec<String> {
+    omissions.iter().filter_map(|omission| field_for(trial.handle, &omission.lacks)).collect()
 }
 
 fn field_for(handle: &Handle, lacking: &str) -> Option<String> {

@@ -14,17 +14,18 @@ const TIME_MAX: Duration = Duration::from_secs(30);
 /// The pauses before a request is sent again, in milliseconds. Together they outlast an election.
 const PAUSES: [u64; 7] = [0, 100, 200, 400, 800, 1500, 2000];
 
-/// A client that keeps its connection open.
-pub(in crate::cli) struct KeptClient<'n> {
+/// A client that keeps its connection open, and sends a request again after a temporary error.
+pub(in crate::cli) struct RetryingClient<'n> {
     node: &'n AdminClient,
     agent: ureq::Agent,
     /// Read once, because its file may be a pipe.
     token: Option<String>,
-    /// Until then, a failed connection means a wrong address.
+    /// Whether the server has ever answered. Until it has, a failed connection means a wrong
+    /// address, and is not tried again.
     has_answered: bool,
 }
 
-impl<'n> KeptClient<'n> {
+impl<'n> RetryingClient<'n> {
     pub(in crate::cli) fn new(node: &'n AdminClient) -> Result<Self, AdminError> {
         let token = node.token.read().map_err(|error| AdminError::Refused(error.to_string()))?;
         Ok(Self { node, agent: node.agent(TIME_MAX)?, token, has_answered: false })

@@ -24,8 +24,9 @@ use super::tally::{Cause, DenialTally, Treatment};
 /// The counters of so many customers stay in the processor's cache, and need no prefetching.
 const CACHED_CUSTOMERS_MAX: usize = 2048;
 
-/// The replay of one policy.
-pub(super) struct Run<'p> {
+/// One policy that is tried on the log, with its own counters and tally. A replay has one trial,
+/// or two with `--against`.
+pub(super) struct Trial<'p> {
     policy: &'p Policy,
     pub(super) handle: &'p Handle,
     log: &'p Log,
@@ -51,7 +52,7 @@ struct Buffers {
     charges: Vec<Charge>,
     limits: Vec<u16>,
     /// The same for the report that a gateway sends when the request has ended.
-    report: Vec<Charge>,
+    report_charges: Vec<Charge>,
     report_limits: Vec<u16>,
     /// For each charge, the index of its customer.
     customers: Vec<u32>,
@@ -59,7 +60,7 @@ struct Buffers {
     name: Vec<u8>,
 }
 
-impl<'p> Run<'p> {
+impl<'p> Trial<'p> {
     pub(super) fn new(
         policy: &'p Policy,
         handle: &'p Handle,
@@ -172,7 +173,7 @@ impl<'p> Run<'p> {
         let rule = resolved.ok().and_then(|resolved| resolved.rule);
         self.evidence.note(request, rule, &self.customers.at(logged.entry.start));
         self.evidence.confirm(&self.buffers.charges, &self.buffers.limits);
-        self.evidence.confirm(&self.buffers.report, &self.buffers.report_limits);
+        self.evidence.confirm(&self.buffers.report_charges, &self.buffers.report_limits);
     }
 
     /// The first thing that a limit needs for a request, and that its line lacks.
@@ -220,15 +221,23 @@ impl<'p> Run<'p> {
             self.resolve_check(answered, start)?
         };
 
-        let Buffers { scratch, charges, limits, report, report_limits, .. } = &mut self.buffers;
+        let Buffers { scratch, charges, limits, report_charges, report_limits, .. } =
+            &mut self.buffers;
         handle.limits().let_wait(MaxDelay::MAX, charges, limits);
 
-        report.clear();
+        report_charges.clear();
         report_limits.clear();
         if has_reports {
             // A server refuses a report that lacks an attribute, and so counts nothing either.
             let context = self.customers.at(start + logged.duration());
-            let _ = handle.resolve_report(None, answered, &context, scratch, report, report_limits);
+            let _ = handle.resolve_report(
+                None,
+                answered,
+                &context,
+                scratch,
+                report_charges,
+                report_limits,
+            );
         }
         Ok(resolved)
     }
@@ -281,7 +290,7 @@ impl<'p> Run<'p> {
         }
     }
 
-    /// Switches a limit off. `false` if that was done before.
+    /// Switches a limit off. Returns false if that was done before.
     fn leave_out(&mut self, limit: u16) -> bool {
         let name = &*self.handle.limits()[usize::from(limit)].name;
         let off = OverrideRecord {
@@ -342,9 +351,9 @@ impl<'p> Run<'p> {
         }
         self.find_customers(request, logged)?;
 
-        let Buffers { charges, limits, report, customers, .. } = &self.buffers;
+        let Buffers { charges, limits, report_charges, customers, .. } = &self.buffers;
         let start = logged.entry.start;
-        let call = Call { charges, duration: logged.duration(), report };
+        let call = Call { charges, duration: logged.duration(), report: report_charges };
         let mut decision = self.counters.check(start, &call)?;
         let readings = self.counters.readings();
         if let Some(range) = &mut self.range {
@@ -412,7 +421,7 @@ impl<'p> Run<'p> {
         logged: &LoggedRequest<'_>,
     ) -> Result<(), ReplayError> {
         let Some(peaks) = &mut self.peaks else { return Ok(()) };
-        let Buffers { charges, limits, report, customers, .. } = &self.buffers;
+        let Buffers { charges, limits, report_charges, customers, .. } = &self.buffers;
         let context = self.customers.at(logged.entry.start);
 
         let mut owners = Vec::with_capacity(charges.len());
@@ -428,7 +437,7 @@ impl<'p> Run<'p> {
             });
         }
 
-        let call = Call { charges, duration: logged.duration(), report };
+        let call = Call { charges, duration: logged.duration(), report: report_charges };
         peaks.count(self.handle, logged.entry.start, &call, &owners)
     }
 }
