@@ -1,6 +1,6 @@
 //! A *chain* is a list of limits, its *links*, that pay in order: a plan and then its overage, for
 //! example. The first link that has capacity for the whole cost pays it, on all of its windows, and
-//! the other links pay nothing.
+//! the other links pay nothing. A link's *rank* is its position in the chain, from 0.
 //!
 //! | the chain | the link that decides | the others |
 //! | --- | --- | --- |
@@ -8,12 +8,15 @@
 //! | has none | the one that has capacity soonest | the same |
 //!
 //! So the rest of the engine sees one limit for each chain, and the wait of a denial is that of the
-//! earliest link. The policy ends a chain where an operator has blocked a link, so every link that
-//! comes here may fall through. Chains that split a cost are [payments](super::payment). They come
-//! here only if a node decides alone (`local/links.rs`).
+//! earliest link. Chains that split a cost are [payments](super::payment). They come here only if a
+//! node decides alone (`local/links.rs`).
 //!
 //! For example, a plan has 3 units left and its overage limit 50. The plan pays a cost of 2. The
 //! overage limit pays all of a cost of 10, and the plan keeps its 3.
+//!
+//! A link with a [blocked](Quota::Blocked) quota is treated here like any other without capacity.
+//! If an operator has written `block` for it, the policy has left out the links after it, so none
+//! of those can pay in its place.
 
 use super::charge::{Charge, ChargeOn, Effect, Link};
 use super::decision::{Hardness, Reading};
@@ -23,6 +26,53 @@ use super::quota::Quota;
 /// The most links of a chain.
 pub const LINKS_MAX: u8 = 3;
 
+/// Chooses the link that decides for each chain, and puts the others on standby. `readings` are
+/// those before any charge.
+#[inline(never)]
+pub fn choose(charges: &[Charge], readings: &mut [Reading]) {
+    // A link stays on standby until it is chosen. `add_costs_of_earlier_chains` relies on that.
+    for (index, _) in links(charges) {
+        readings[index].effect = Effect::Standby;
+    }
+
+    for (first, Link { chain, sharing, .. }) in links(charges) {
+        let is_chain_handled =
+            links(charges).any(|(index, link)| index < first && link.chain == chain);
+        if is_chain_handled {
+            continue;
+        }
+
+        // The link that is easiest to get past decides. Among equals, the lowest rank does.
+        let ranked = (0..LINKS_MAX).filter_map(|rank| {
+            let hardness = update_and_rate(Link { chain, rank, sharing }, charges, readings)?;
+            Some((hardness, rank))
+        });
+        let Some((_, rank)) = ranked.min() else { continue };
+
+        for index in windows_of(charges, Link { chain, rank, sharing }) {
+            readings[index].effect = charges[index].effect;
+        }
+    }
+}
+
+/// Updates the readings of a link with what earlier chains take from its counters. Returns how hard
+/// the link then is to get past, which is as hard as its hardest window. `None`: the chain has no
+/// such link.
+#[inline]
+fn update_and_rate(link: Link, charges: &[Charge], readings: &mut [Reading]) -> Option<Hardness> {
+    let mut hardest = None;
+    for index in windows_of(charges, link) {
+        add_costs_of_earlier_chains(charges, readings, index);
+
+        // Judge the window as if its link were chosen, and no longer on standby. A limit that is
+        // not enforced then lets the request pass, even if the cost does not fit.
+        let reading = Reading { effect: charges[index].effect, ..readings[index] };
+        let hardness = Reading { fits: reading.passes(), ..reading }.hardness();
+        hardest = hardest.max(Some(hardness));
+    }
+    hardest
+}
+
 /// The bits of one rank in [`Payers`].
 const RANK_BITS: u32 = 2;
 const RANK_MASK: u16 = (1 << RANK_BITS) - 1;
@@ -30,8 +80,12 @@ const RANK_MASK: u16 = (1 << RANK_BITS) - 1;
 /// How many chains of a check [`Payers`] has room for.
 const REMEMBERED_CHAINS: usize = (u16::BITS / RANK_BITS) as usize;
 
-/// The rank of the link that has paid last in each of the first eight chains of a check. Each rank
-/// takes two bits, and the first chain has the lowest.
+/// Which links have paid for a check. It is stored with the request's id, in
+/// [`Done`](crate::session::Done), so that a repeat shows the same payers and a refund finds them.
+///
+/// For each of the first eight chains it has the rank of the *last* payer, which is the highest
+/// rank that has paid. Each takes two bits, and the first chain has the lowest. For example,
+/// `0b10_00` says that link 0 has paid in chain 0, and link 2 in chain 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Payers(pub u16);
 
@@ -56,9 +110,12 @@ impl Payers {
         Self(ranks.iter().rfold(0, |bits, rank| bits << RANK_BITS | u16::from(*rank)))
     }
 
-    /// Whether a refund concerns a charge: the charge was made, or its chain splits costs. `None`:
-    /// the chain comes after the eighth, so its payer is not remembered.
-    pub fn has(self, charge: &Charge) -> Option<bool> {
+    /// Whether a charge may have been paid, so that a refund concerns it. That is so for a charge
+    /// outside chains, for the payer of a chain, and for every link of a split chain.
+    ///
+    /// `None`: the chain comes after the eighth, so its payer is not remembered. Callers then
+    /// refund nothing on that chain.
+    pub fn may_have_paid(self, charge: &Charge) -> Option<bool> {
         if charge.on.split_chain().is_some() { Some(true) } else { self.is_last(charge) }
     }
 
@@ -80,8 +137,9 @@ impl Payers {
         Some(self.0.checked_shr(RANK_BITS * u32::from(chain))? & RANK_MASK)
     }
 
-    /// Makes later readings of the same charges show these payers.
-    pub fn show(self, charges: &[Charge], readings: &mut [Reading]) {
+    /// Changes later readings of the same charges, so that these payers decide and the other links
+    /// are on standby.
+    pub fn apply_to(self, charges: &[Charge], readings: &mut [Reading]) {
         for (charge, reading) in charges.iter().zip(readings) {
             if let Some(has_paid) = self.is_last(charge) {
                 reading.effect = if has_paid { charge.effect } else { Effect::Standby };
@@ -96,8 +154,9 @@ pub fn has_choice(charges: &[Charge]) -> bool {
     charges.len() > 1 && charges.iter().any(|charge| charge.on.link().is_some())
 }
 
-/// Numbers the chains of one request from `first` on, so that it can join others in a check.
-/// Returns the next free number.
+/// Numbers the chains in one part of a check from `first` on, and returns the next free number.
+/// Each part numbers its own chains from 0. So if the first part has the chains 0 and 1, chain 0 of
+/// the second must become 2.
 pub fn renumber(charges: &mut [Charge], first: u8) -> u8 {
     let mut next = first;
     for charge in charges {
@@ -107,46 +166,6 @@ pub fn renumber(charges: &mut [Charge], first: u8) -> u8 {
         }
     }
     next
-}
-
-/// Chooses the link that decides for each chain, and puts the others on standby. `readings` are
-/// those before any charge.
-#[inline(never)]
-pub fn choose(charges: &[Charge], readings: &mut [Reading]) {
-    for (index, _) in links(charges) {
-        readings[index].effect = Effect::Standby;
-    }
-
-    for (first, Link { chain, sharing, .. }) in links(charges) {
-        let is_chosen = links(charges).any(|(index, link)| index < first && link.chain == chain);
-        if is_chosen {
-            continue;
-        }
-
-        // The rank breaks ties.
-        let ranked = (0..LINKS_MAX).filter_map(|rank| {
-            let hardness = hardness_of(Link { chain, rank, sharing }, charges, readings)?;
-            Some((hardness, rank))
-        });
-        let Some((_, rank)) = ranked.min() else { continue };
-
-        for index in windows_of(charges, Link { chain, rank, sharing }) {
-            readings[index].effect = charges[index].effect;
-        }
-    }
-}
-
-/// A link is as hard to get past as its hardest window. `None`: the chain has no such link.
-#[inline]
-fn hardness_of(link: Link, charges: &[Charge], readings: &mut [Reading]) -> Option<Hardness> {
-    let mut hardest = None;
-    for index in windows_of(charges, link) {
-        share_counter(charges, readings, index);
-        let reading = Reading { effect: charges[index].effect, ..readings[index] };
-        let hardness = Reading { fits: reading.passes(), ..reading }.hardness();
-        hardest = hardest.max(Some(hardness));
-    }
-    hardest
 }
 
 /// The index and the link of each charge that is in a chain.
@@ -181,9 +200,12 @@ pub(super) fn have_one_counter(one: &Charge, other: &Charge) -> bool {
         && [one, other].iter().all(|charge| charge.quota.storage() != CounterStorage::None)
 }
 
-/// Lets a link see what earlier chains take from its counter. The parts of one check may share a
-/// pool.
-fn share_counter(charges: &[Charge], readings: &mut [Reading], index: usize) {
+/// Adds to the reading of a link what earlier chains take from the same counter. Of the other
+/// links, only those that were chosen count, because all others are on standby.
+///
+/// For example, two parts of a check cost 6 each, and both fall back to one counter with 10 units
+/// left. Once the first has chosen it, the second reads a cost of 12, which does not fit.
+fn add_costs_of_earlier_chains(charges: &[Charge], readings: &mut [Reading], index: usize) {
     let charge = &charges[index];
     let same =
         || charges.iter().zip(&*readings).filter(|(other, _)| have_one_counter(charge, other));

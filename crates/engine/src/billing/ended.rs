@@ -5,6 +5,10 @@
 //! finds its series by the number of its limit, and an ended series has no such number any more. So
 //! it gets no new total. A correction that would need one leaves a gap in each series that it may
 //! have been meant for.
+//!
+//! For example, a node that is cut off admits 5 units for a new customer at 10:00, and the limit is
+//! removed at 10:05. The charge arrives at 10:10 and finds no total, so it leaves a [`Gap`] for
+//! 10:00.
 
 use crate::charge::Amend;
 use crate::key::Key;

@@ -1,5 +1,8 @@
 //! Keeps a [`Standing`] for each member of a cluster, and leaves a gap when one is removed that may
 //! owe the log something. No way of removing a node avoids this, because applying the log does it.
+//!
+//! For example, a node is cut off at 10:00, answers by itself, and is removed at 10:30. What it has
+//! admitted is never billed, so the totals of all customers get a [`Gap`] that covers that time.
 
 use crate::time::Now;
 use crate::totals::{Cause, Duty, Gap, SavedTotals, Span, Standing, seconds_of};
@@ -10,8 +13,8 @@ use super::{Totals, lock};
 const TOLD_WITHIN_SECS: u32 = 5;
 
 impl Totals {
-    /// Notes who the members are at the entry with the time `now`. They may have changed at any
-    /// time since the second of the entry `before`.
+    /// Notes who the members are at the log entry with the time `now`. They may have changed at any
+    /// time since `before`, the second of the previous entry. If that is 0, `now` stands for it.
     pub fn follow_members(&self, members: &[u64], before: u32, now: Now) {
         if !self.is_in_use() || !self.tracks_standings() {
             return;
@@ -23,9 +26,10 @@ impl Totals {
         }
 
         let now = seconds_of(now.calendar());
-        let first = Standing { since: if before == 0 { now } else { before }, duty: Duty::Serving };
+        let of_new_member =
+            Standing { since: if before == 0 { now } else { before }, duty: Duty::Serving };
         for member in members {
-            let standing = head.standings.entry(*member).or_insert(first);
+            let standing = head.standings.entry(*member).or_insert(of_new_member);
             // A repair of the clock may have set the time back.
             standing.since = standing.since.min(now);
         }
@@ -50,6 +54,8 @@ impl Totals {
     }
 }
 
+/// Forgets a node. If it may still owe the log, each series that was kept during that time gets a
+/// gap.
 fn note_removal(head: &mut SavedTotals, node: u64, now: u32) {
     let may_owe = head.standings.remove(&node).filter(|standing| !standing.duty.is_over());
     let away = head.away.remove(&node);

@@ -46,10 +46,11 @@ impl Totals {
         }
 
         // A stranger has neither totals nor an account that an operator has recorded.
-        let last = self.with_customer(key, |customer| customer.totals.last().copied()).flatten();
-        let is_stranger = last.is_none() && !allowance.is_for_account;
-        let needed = if is_stranger { TotalsHeadroom::Any } else { TotalsHeadroom::Known };
-        let has_capacity = self.headroom_of(head, series, allowance) <= needed;
+        let last_total =
+            self.with_customer(key, |customer| customer.totals.last().copied()).flatten();
+        let is_stranger = last_total.is_none() && !allowance.is_for_account;
+        let fullest_allowed = if is_stranger { TotalsHeadroom::Any } else { TotalsHeadroom::Known };
+        let has_capacity = self.headroom_of(head, series, allowance) <= fullest_allowed;
         let record = &mut head.series.get_mut(&series)?.record;
         if !has_capacity {
             let refused = if is_stranger && !allowance.may_be_for_account {
@@ -67,7 +68,7 @@ impl Totals {
         // strangers were refused.
         let mut was_stranger = is_stranger;
         if self.tracks_late_strangers() {
-            was_stranger |= last.is_some_and(|last| window < last.window);
+            was_stranger |= last_total.is_some_and(|last| window < last.window);
             if is_stranger && window.ends_at <= seconds_of(now.calendar()) {
                 extend_refusals_to_all(record, window.ends_at);
             }
@@ -110,8 +111,11 @@ impl Totals {
     fn was_known(&self, link: &Charge, window: Window) -> bool {
         let pays_first = link.on.link().is_some_and(|link| link.rank == 0);
         let was_known = self.with_customer(link.key, |customer| {
-            let is_whole = pays_first && customer.own_gaps(window).is_empty();
-            customer.totals.first().is_some_and(|first| first.window < window || is_whole)
+            let is_first_link_without_gaps = pays_first && customer.own_gaps(window).is_empty();
+            customer
+                .totals
+                .first()
+                .is_some_and(|first| first.window < window || is_first_link_without_gaps)
         });
         was_known == Some(true)
     }

@@ -20,16 +20,23 @@ use super::{Totals, lock, signed};
 impl Totals {
     /// Remembers a booking on a link, if it is a refund.
     pub(crate) fn note_refund(&self, link: &Charge, booking: Option<Booking>) {
-        self.remember(link, booking, |origins| &mut origins.refunded);
+        self.add_refund_to(link, booking, |origins| &mut origins.refunded);
     }
 
     /// Remembers a refund of a middle link in the total of the `first` link. A late charge on the
     /// last link brings only the first link with it, so it could not look at the middle one.
     pub(crate) fn note_refund_after(&self, first: &Charge, booking: Option<Booking>) {
-        self.remember(first, booking, |origins| &mut origins.refunded_next);
+        self.add_refund_to(first, booking, |origins| &mut origins.refunded_next);
     }
 
-    fn remember(&self, link: &Charge, booking: Option<Booking>, sum: fn(&mut Origins) -> &mut i64) {
+    /// Adds a refund to the field of [`Origins`] that `sum` picks. A refund is a booking of
+    /// negative units, so a booking of -5 adds 5.
+    fn add_refund_to(
+        &self,
+        link: &Charge,
+        booking: Option<Booking>,
+        sum: fn(&mut Origins) -> &mut i64,
+    ) {
         let Some(Booking { window: Some(window), units: units @ ..0, is_carried: false }) = booking
         else {
             return;
@@ -50,6 +57,9 @@ impl Totals {
 
     /// The refunded units that a counter with `used` units never got back, because it was empty
     /// then. A late charge leaves them out, or they would push later calls on to the next link.
+    ///
+    /// For example, a refund of 5 finds an empty counter. The total falls to -5, but the counter
+    /// stays at 0. So 5 units are unreturned.
     pub(crate) fn unreturned(&self, charge: &Charge, second: u32, used: u64) -> u64 {
         let Some((paid, origins)) = self.paid_at(charge, second) else { return 0 };
         signed(used).saturating_sub(paid).min(origins.refunded).max(0).unsigned_abs()

@@ -1,4 +1,9 @@
-//! What totals do for reservations, besides counting their units.
+//! What [totals](crate::totals::Total) do for [reservations](crate::reservation), besides counting
+//! their units.
+//!
+//! For example, a new customer reserves 500 tokens, and settles 320 a minute later. A
+//! [hold](crate::holds) bills nothing until then, but whether there is memory for its totals is
+//! decided when it begins.
 
 use crate::allowance::{Allowance, TotalsHeadroom};
 use crate::charge::Charge;
@@ -13,19 +18,21 @@ use super::{Totals, lock};
 impl Totals {
     /// Says whether there is memory for the totals that the settlement of a new hold may need.
     ///
-    /// Only the reservation brings the customer's name. So if no link knows the customer, the first
-    /// gets one without totals, which no export shows.
+    /// The customer's name comes with the reservation, and not with the settlement. So if no link
+    /// knows the customer, this adds a [`Customer`] without totals for the first link. No export
+    /// shows it.
     pub(crate) fn admit_hold(&self, links: &[Charge], allowance: &Allowance) -> bool {
         let Some(first) = links.first() else { return false };
         let Some(series) = self.series_of(first.limit) else { return false };
         let is_known = links.iter().any(|link| self.has_totals(link.key));
         let is_stranger = !is_known && !allowance.is_for_account;
-        let needed = if is_stranger { TotalsHeadroom::Any } else { TotalsHeadroom::Known };
+        // `TotalsHeadroom` sorts from the emptiest memory to the fullest.
+        let fullest_allowed = if is_stranger { TotalsHeadroom::Any } else { TotalsHeadroom::Known };
 
         // All links belong to one API, and so have the same memory.
         let mut head = lock(&self.head);
         let has_capacity = links.iter().any(|link| self.is_strict(link))
-            || self.headroom_of(&mut head, series, allowance) <= needed;
+            || self.headroom_of(&mut head, series, allowance) <= fullest_allowed;
         if has_capacity && !is_known {
             let generation = head.series.get(&series).map_or(0, |series| series.record.erasures);
             self.change(&mut head, first.key, |customer| {
@@ -49,7 +56,8 @@ impl Totals {
         self.create_total(&mut lock(&self.head), name, missed, now, allowance);
     }
 
-    /// Notes that the cost of a reservation's charge, which its total has, was never settled.
+    /// Notes that a reservation was never settled, so that the cost of this charge is only an
+    /// estimate. The total has those units already.
     pub(crate) fn note_estimate(&self, charge: &Charge) {
         let Some(window) = Window::first(charge) else { return };
         if charge.cost > 0 && self.has_totals(charge.key) {

@@ -1,6 +1,8 @@
 //! What a request has added to [private counters], and so what its node owes the log.
 //!
-//! See also [chains].
+//! A node that is cut off allows a request of 5 units by itself. Its [`Admission`] remembers those
+//! 5 for each counter, and the time, so that the log can charge them later to the right windows. Of
+//! [chains], it remembers the links that have paid, and the first link.
 //!
 //! [private counters]: crate::local
 //! [chains]: crate::chain
@@ -71,8 +73,8 @@ impl Admission {
         self.since = self.since.min(second);
     }
 
-    /// Makes the log charge it to the windows of another second. Its private units stay in the
-    /// first ones.
+    /// Makes the log charge it to the windows of another second. In the private counters, its units
+    /// stay in the windows in which they were admitted.
     pub fn move_to(&mut self, second: u32) {
         self.at.utc = time_of(second);
         self.since = second;
@@ -114,8 +116,8 @@ impl Admission {
     }
 
     /// Moves some charges to an admission of their own.
-    pub fn split_off(&mut self, is_meant: impl Fn(&Charge) -> bool) -> Self {
-        let taken = self.charges.extract_if(.., |charge| is_meant(charge)).collect();
+    pub fn split_off(&mut self, should_move: impl Fn(&Charge) -> bool) -> Self {
+        let taken = self.charges.extract_if(.., |charge| should_move(charge)).collect();
         Self {
             since: self.since,
             ..Self::new(taken, self.first_links.iter().copied(), self.at, self.serial)

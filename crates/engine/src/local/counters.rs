@@ -1,6 +1,8 @@
 //! All [private counters] of a node, within their part of its memory.
 //!
-//! See also [fresh counters] and [admissions].
+//! While a node answers by itself, its [admissions] add a counter for each new key. A sweep frees
+//! [fresh counters], which loses nothing. If memory is still short, the 32 least used of the next
+//! 256 counters are dropped, and their keys can then be admitted those units again.
 //!
 //! [private counters]: crate::local
 //! [fresh counters]: crate::kinds#fresh-counters
@@ -73,7 +75,8 @@ impl Counters {
         self.dropped
     }
 
-    /// The fill of the table's counter and the private one together.
+    /// The fill of the table's counter and the private one together. This counts as a use of the
+    /// private counter, and brings it up to `time`.
     pub(super) fn read(&mut self, part: &Part, time: LocalTime) -> Fill {
         let Some(counter) = self.by_id.get_mut(&CounterId::of(&part.charge)) else {
             return part.known.fill;
@@ -122,13 +125,13 @@ impl Counters {
     }
 
     pub(super) fn sweep(&mut self, now: Now) {
-        self.visit(SWEEP_COUNTERS, now);
+        self.free_fresh_among_next(SWEEP_COUNTERS, now);
     }
 
     /// Drops the counters that were used least, until the others fit their memory.
     pub(super) fn free_capacity(&mut self, now: Now) {
         while self.bytes > self.bytes_max {
-            let mut sample = self.visit(SAMPLE_COUNTERS, now);
+            let mut sample = self.free_fresh_among_next(SAMPLE_COUNTERS, now);
             if self.bytes <= self.bytes_max {
                 break;
             }
@@ -142,7 +145,7 @@ impl Counters {
     }
 
     /// Looks at the next `count` counters, frees those that are fresh, and returns the others.
-    fn visit(&mut self, count: usize, now: Now) -> Vec<Candidate> {
+    fn free_fresh_among_next(&mut self, count: usize, now: Now) -> Vec<Candidate> {
         let mut next = self.by_id.range(self.cursor..).chain(self.by_id.range(..self.cursor));
         let mut fresh = Vec::new();
         let mut candidates = Vec::new();

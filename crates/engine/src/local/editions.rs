@@ -32,8 +32,8 @@ impl Local {
         &self.numbering
     }
 
-    /// Adds the edition to a group that is to be stored. No correction opens a session, so that
-    /// command can stand for it.
+    /// Adds the edition to a group of arrears that is to be stored. It is written as the `owner` of
+    /// a [`Command::Open`]. That cannot be mistaken, because no correction opens a session.
     pub fn push_edition(&self, group: &mut Group) {
         if self.edition != Edition::default() {
             group.push(Command::Open { owner: self.edition.0.into() }, Operands::default());
@@ -50,9 +50,11 @@ impl Local {
         }
     }
 
-    /// A limit that has lost its number may be back under another, which its arrears do not find.
-    /// So each limit that may be such a one gets a gap for the time of those arrears.
+    /// A limit may have been removed and then added again under another number, so that its arrears
+    /// no longer find it. Each limit to which that may have happened gets a [`Gap`] for the time of
+    /// those arrears.
     pub(super) fn mark_returned_limits(&mut self, totals: &Totals) {
+        // Renumbering has put the arrears of all removed limits under `INLINE`.
         let Some(span) = self.unreported.owed.remove(&LimitId::INLINE) else { return };
         let head = totals.lock_head();
         for limit in self.numbering.reused(Edition::default()) {

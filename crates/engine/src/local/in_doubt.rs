@@ -6,7 +6,11 @@
 //! | of a session | This was its last try, so what the earlier one got is taken back. |
 //! | a text | Its caller may have heard of the earlier try. Unless it asks again, there is a gap. |
 //!
-//! An id is *done* once the log has performed its request.
+//! For example, a node forwards a check of 5 units, hears nothing, and denies it. The log has
+//! allowed it all the same, so the caller has paid 5 units for a denial.
+//!
+//! An id is *done* once the log has performed its request. A [`Gap`] tells those who read a billing
+//! total that it may be wrong.
 //!
 //! A node is *well* while it is in contact and the log is likely to take what it sends.
 
@@ -72,18 +76,18 @@ impl InDoubtRequest {
             corrections.push(Correction::Release(given.id));
         }
 
-        let charged = self.span().joined(Span::at(seconds_of(now.calendar())));
+        let charged_within = self.span().joined(Span::at(seconds_of(now.calendar())));
         let mut paid = Vec::new();
         for charge in &self.charges {
-            let has_paid = done.payers.has(charge);
-            if has_paid == Some(true) && !done.payers.ends_before(charge) {
+            let may_have_paid = done.payers.may_have_paid(charge);
+            if may_have_paid == Some(true) && !done.payers.ends_before(charge) {
                 paid.push(*charge);
             }
 
             let knows_window = Window::at(charge, self.second)
-                .is_none_or(|window| Span::of(window).covers(charged));
-            if has_paid.is_none() || !knows_window {
-                self.leave_gap(charged, unreported);
+                .is_none_or(|window| Span::of(window).covers(charged_within));
+            if may_have_paid.is_none() || !knows_window {
+                self.leave_gap(charged_within, unreported);
             }
         }
 

@@ -1,7 +1,9 @@
 //! What a node knows about [totals] and the log does not: [gaps], names, and when its
 //! [arrears](super::arrears) began.
 //!
-//! See also [customers].
+//! For example, a node admits 5 units while it is cut off, and later has to give up charging them.
+//! A total then lacks 5 units, so a [`Note`] of that gap waits here until the log can take it. The
+//! names of [customers] wait in the same way.
 //!
 //! [gaps]: crate::totals::Gap
 //! [totals]: crate::totals::Total
@@ -49,7 +51,7 @@ struct CustomerName {
 }
 
 /// The charges that have calendar windows.
-fn in_calendar(charges: &[Charge]) -> impl Iterator<Item = &Charge> {
+fn calendar_charges(charges: &[Charge]) -> impl Iterator<Item = &Charge> {
     charges.iter().filter(|charge| Window::first(charge).is_some())
 }
 
@@ -70,7 +72,7 @@ impl Unreported {
 
     /// Gives a gap to the totals that these charges would have reached at any time in it.
     pub(super) fn note_gap(&mut self, charges: &[Charge], gap: Gap) {
-        for charge in in_calendar(charges) {
+        for charge in calendar_charges(charges) {
             // The log may have charged another link or window, whose total is then too high.
             let may_be_elsewhere = charge.on.link().is_some()
                 || Window::at(charge, gap.span.from) != Window::at(charge, gap.span.to);
@@ -85,9 +87,11 @@ impl Unreported {
         }
     }
 
+    /// Remembers that the clock of this machine has chosen the windows of these charges, so that
+    /// [`Self::check_machine_clock`] can leave gaps if that clock was wrong.
     pub(super) fn note_dated_by_machine(&mut self, charges: &[Charge], span: Span) {
         self.note_arrears(charges, span);
-        for charge in in_calendar(charges) {
+        for charge in calendar_charges(charges) {
             for second in [span.from, span.to] {
                 let has_capacity = self.dated_by_machine.len() < GAPS_MAX;
                 let concerned = if has_capacity {
@@ -120,7 +124,7 @@ impl Unreported {
 
     /// Notes that the totals of these charges depend on something that only this node knows.
     pub(super) fn note_arrears(&mut self, charges: &[Charge], span: Span) {
-        for charge in in_calendar(charges) {
+        for charge in calendar_charges(charges) {
             widen(&mut self.owed, charge.limit, span);
         }
     }
@@ -193,6 +197,7 @@ impl Unreported {
     }
 }
 
+/// Extends the span of `key` to cover `span`. For example, 10 to 20 and 50 to 60 make 10 to 60.
 fn widen<K: Ord>(spans: &mut BTreeMap<K, Span>, key: K, span: Span) {
     let known = spans.entry(key).or_insert(span);
     *known = known.joined(span);

@@ -5,6 +5,8 @@
 //! of marks. They are counted with the inline limits.
 //!
 //! Marks say which counters are closed to [shareholders], and which have paid their [write-offs].
+//! For example, a mark for 2 seconds is a charge of 2,000,000,000 units on a bucket that refills
+//! one unit each nanosecond.
 //!
 //! [shareholders]: crate::memory::Shareholder
 //! [write-offs]: crate::memory

@@ -416,7 +416,10 @@ impl Registry {
 
         let before = self.write_offs.clone();
         self.write_offs.retain(|_, write_offs| {
-            write_offs.retain_mut(|write_off| !write_off.has_ended(now));
+            write_offs.retain_mut(|write_off| {
+                write_off.follow_clock_back(now);
+                !write_off.has_ended(now)
+            });
             !write_offs.is_empty()
         });
         before != self.write_offs

@@ -42,6 +42,9 @@ impl Share {
     /// The share of a limit whose tiers have these quotas: that of the smallest one that has any.
     /// It is at most half of a tier that has none, because a write-off counts against every tier
     /// while a member of the cluster runs an older release.
+    ///
+    /// For example, tiers of 160 and 1,600 a minute give a share of 10. A further tier of 8 a
+    /// minute is too small for a share, and lowers that of the others to 4.
     pub fn of<'q>(limit: LimitId, quotas: impl IntoIterator<Item = &'q Quota>) -> Option<Self> {
         let quotas: Vec<&Quota> =
             quotas.into_iter().filter(|quota| lasts(quota).is_some()).collect();

@@ -1,12 +1,13 @@
 //! Write-offs: every counter of a limit counts one [share] as spent, even one that does not exist
 //! yet.
 //!
+//! If a [shareholder] is lost before its [flush], nobody knows which counters it has used. For
+//! example, a node with a share of 100 in a limit of 1,600 a minute crashes. Every key then has
+//! only 1,500 units in that minute.
+//!
 //! A window withholds the units for as long as a charge at that time would count. A bucket must
 //! really be charged: if it got the units back after some time, it would admit more than its rate.
 //! So each bucket pays at its next use, and gets a [mark] that keeps it from paying twice.
-//!
-//! If a [shareholder] is lost before its [flush], nobody knows which counters it has used. That is
-//! why its share is written off on all.
 //!
 //! [shareholder]: crate::memory::Shareholder
 //! [share]: crate::memory::Share
@@ -62,9 +63,10 @@ impl WriteOff {
     /// Adds a write-off to those of its limit.
     pub(super) fn add(write_offs: &mut Vec<Self>, share: Share, at: Now) {
         let Share { units, lasts, is_paid_late, .. } = share;
-        let after_last = write_offs.last().map_or(0, |last| last.end().since(at.time).get() + 1);
+        // It must end at least one nanosecond after the previous write-off.
+        let nanos_min = write_offs.last().map_or(0, |last| last.end().since(at.time).get() + 1);
         write_offs.retain(|write_off| write_off.units > 0);
-        write_offs.push(Self { units, at, lasts: lasts.max(Nanos::new(after_last)), is_paid_late });
+        write_offs.push(Self { units, at, lasts: lasts.max(Nanos::new(nanos_min)), is_paid_late });
 
         if write_offs.len() > WRITE_OFFS_MAX {
             let oldest = write_offs.remove(0);
@@ -98,11 +100,15 @@ impl WriteOff {
         }
     }
 
-    /// Whether it counts for no quota any more. If the clock was set back, it moves to the present.
-    pub(super) fn has_ended(&mut self, now: Now) -> bool {
+    /// Moves it to the present, if the wall clock was set back to before it.
+    pub(super) fn follow_clock_back(&mut self, now: Now) {
         if self.at.calendar() > now.calendar() || self.at.aligned() > now.aligned() {
             self.at = Now { time: self.at.time, ..now };
         }
+    }
+
+    /// Whether it counts for no quota any more. Call [`Self::follow_clock_back`] first.
+    pub(super) fn has_ended(&self, now: Now) -> bool {
         now.time >= self.weighs_until() && now.calendar() - self.at.calendar() >= self.lasts
     }
 }

@@ -1,4 +1,7 @@
-//! Lowers an estimate to what the limits have left, and charges it.
+//! Lowers the estimate of a [reservation](super) to what the limits have left, and charges it.
+//!
+//! For example, a caller asks for an [`Amount`] of 4,000 tokens, and accepts `at_least` 1,000. If a
+//! limit has 2,500 left, then 2,500 are reserved. If it has 600 left, the request is denied.
 
 use alloc::vec::Vec;
 
@@ -22,7 +25,7 @@ pub(super) fn fit_chains(
     payments: &Payments<'_>,
     now: Now,
 ) {
-    if amounts.iter().any(|wanted| wanted.at_least < wanted.amount) {
+    if accepts_less(amounts) {
         for positions in split_chains(charges) {
             let links = positions.pick(charges);
             if links.iter().any(|link| link.effect == Effect::Shadow) {
@@ -43,7 +46,7 @@ pub(super) fn fitted_charges<F: FnMut() -> Now>(
     stamp: &mut Stamp<F>,
     readings: &mut Vec<Reading>,
 ) -> Result<Vec<Charge>, Refusal> {
-    if amounts.iter().any(|wanted| wanted.at_least < wanted.amount) {
+    if accepts_less(amounts) {
         payments.peek(&missing_charges(parts, amounts), stamp, readings)?;
         for (part, reading) in parts.iter().zip(&*readings) {
             if part.is_split() {
@@ -58,12 +61,18 @@ pub(super) fn fitted_charges<F: FnMut() -> Now>(
     Ok(missing_charges(parts, amounts))
 }
 
+fn accepts_less(amounts: &[Amount]) -> bool {
+    amounts.iter().any(|wanted| wanted.at_least < wanted.amount)
+}
+
+/// For each part, the charge for what it still lacks of these amounts.
 fn missing_charges(parts: &[&mut ReservedPart], amounts: &[Amount]) -> Vec<Charge> {
     parts.iter().map(|part| part.missing_charge(amounts)).collect()
 }
 
-/// The largest amount that the chain of `link` can pay without splitting. A chain has as much as
-/// its fullest link, and a link as much as its emptiest window.
+/// The largest amount that the chain of `link` can pay without splitting. One link must pay it on
+/// all of its windows. For example, a plan has 30 left today and 500 this month, so it can pay 30.
+/// If its overage limit can pay 80, so can the chain.
 fn chain_amount_max(link: Link, parts: &[&mut ReservedPart], readings: &[Reading]) -> Option<u64> {
     let mut chain_max = None;
     for rank in 0..LINKS_MAX {

@@ -1,4 +1,8 @@
 //! A reservation's side of its [hold](crate::holds) on one split chain or balance.
+//!
+//! For example, a caller reserves 500 tokens. [`Hold::open`] keeps other requests from using them,
+//! but books nothing. The call then uses 320, so [`Hold::settle`] drops the hold and books those
+//! 320 on the links of the [chain](crate::chain).
 
 use alloc::vec::Vec;
 
@@ -20,6 +24,7 @@ pub(super) struct Hold {
     /// The links with the quotas that they had at first. Their costs are 0.
     pub(super) links: Vec<Charge>,
     pub(super) terms: Terms,
+    /// The calendar second at which the reservation was made.
     pub(super) reserved_at: u32,
     /// Whether there was memory for the links' totals. The settlement then gets them however full
     /// the memory is, because it frees more than they take.
@@ -42,9 +47,9 @@ impl Hold {
         });
         let lapsed_until = expiries.max().unwrap_or(0);
 
-        let held = HoldTerms { links: links.clone(), reserved_at, lapsed_until };
+        let hold_terms = HoldTerms { links: links.clone(), reserved_at, lapsed_until };
         let units = terms.units(amounts);
-        let number = payments.customers.change(customer, |holds| holds.add(held, units));
+        let number = payments.customers.change(customer, |holds| holds.add(hold_terms, units));
 
         let is_sure_of_totals = payments.totals.admit_hold(&links, &payments.allowance);
         let id = HoldId { customer, number };
@@ -70,6 +75,7 @@ impl Hold {
         let mut links = self.current_links(payments);
         payments.customers.change(self.id.customer, |holds| holds.remove(self.id.number));
 
+        // The allowance is replaced for this one booking. The default sets no bound on memory.
         let allowance = payments.allowance;
         payments.allowance = if self.is_sure_of_totals { Allowance::default() } else { allowance };
         payments.allowance.may_be_for_account = true;

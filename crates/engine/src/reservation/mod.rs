@@ -351,7 +351,7 @@ impl Reservations {
                 for reading in readings.iter_mut() {
                     reading.fits = true;
                 }
-                done.payers.show(&charges, readings);
+                done.payers.apply_to(&charges, readings);
 
                 sessions.note_repeat(request);
                 let receipt = known.receipt(ReservationState::Open, now);

@@ -81,6 +81,9 @@ impl Weights {
 
     /// Lowers the amounts until their sum is at most `sum_max`. Each part keeps its `at_least`, and
     /// the rest goes to the cheapest parts first.
+    ///
+    /// For example, 100 units at the weight 1 and 100 at the weight 2 must fit 160, and each needs
+    /// at least 10. They become 100 and 30.
     pub(super) fn fit(&self, amounts: &mut [Amount], sum_max: u64) {
         let least = |wanted: &Amount| wanted.at_least.min(wanted.amount);
         let mut spare_billionths = Weight::ONE.times(sum_max);

@@ -263,7 +263,7 @@ impl State {
             reached.retain(|charge| !done.payers.ends_before(charge));
         }
         for paid in &refund_groups(&reached) {
-            if done.payers.has(&paid[0]) != Some(true) {
+            if done.payers.may_have_paid(&paid[0]) != Some(true) {
                 continue;
             }
 

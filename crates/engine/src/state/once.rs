@@ -159,7 +159,7 @@ fn check<F: FnMut() -> Now>(
     for reading in readings.iter_mut() {
         reading.fits = true;
     }
-    payers.show(charges, readings);
+    payers.apply_to(charges, readings);
 
     if let Some((given, permit)) = renewed {
         let answers = given.answers.saturating_add(1);

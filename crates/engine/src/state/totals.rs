@@ -1,7 +1,9 @@
 //! Which [totals] are final: their window is closed, and no [reservation] can change them any more.
 //!
-//! A reservation may be settled after its window has ended. All seconds here count from 1970, by
-//! `Now::calendar`.
+//! For example, take Monday's total of a limit whose `final_after` is one hour. Its window *ends*
+//! at midnight, but late charges and refunds still reach it. At 01:00 the window is *closed*, and
+//! only reservations that were made on Monday can change the total. It is *final* once those are
+//! gone too.
 //!
 //! [totals]: crate::totals::Total
 //! [reservation]: crate::reservation
@@ -11,17 +13,21 @@ use alloc::collections::BTreeMap;
 use crate::key::Key;
 use crate::reservation::ReservedTotal;
 use crate::state::State;
-use crate::time::Now;
+use crate::time::{Now, Timestamp};
 use crate::totals::{SavedTotals, Series, Window, seconds_of};
 
-/// Tells which totals were final at one instant. Totals that are read after that instant agree with
-/// it.
+/// Seconds since 1970, by [`Now::calendar`].
+type CalendarSecond = u32;
+
+/// Tells which totals were final at one instant. Take it before you read the totals: one that it
+/// calls final cannot change in between.
 pub struct Finality {
-    /// All of the totals but their pages.
+    /// What is stored about totals besides the customers, such as the [`Series`] of each limit, and
+    /// `reached`, the second of the last command. Its `pages` are empty.
     pub head: SavedTotals,
     /// The totals of ended windows that reservations can change, each with the second at which the
     /// last of those reservations is gone.
-    reserved: BTreeMap<(Key, Window), (ReservedTotal, u32)>,
+    reserved: BTreeMap<(Key, Window), (ReservedTotal, CalendarSecond)>,
 }
 
 impl State {
@@ -32,10 +38,11 @@ impl State {
 
         let mut reserved = BTreeMap::new();
         for (total @ ReservedTotal { key, window, .. }, gone_at) in reservations.reserved_totals() {
-            if window.ends_at <= head.reached {
-                let second = seconds_of(now.calendar())
-                    .saturating_add(gone_at.since(now.time).as_secs_ceil() as u32);
+            let has_ended = window.ends_at <= head.reached;
+            if has_ended {
+                let second = calendar_second_of(gone_at, now);
                 let (known, latest) = reserved.entry((key, window)).or_insert((total, second));
+                // Only a hold names the series, as its total may not exist yet.
                 known.series = known.series.or(total.series);
                 *latest = second.max(*latest);
             }
@@ -44,16 +51,22 @@ impl State {
     }
 }
 
+/// Converts a cluster time to the calendar. `now` has both clocks, so a time that is 90 seconds
+/// ahead on one is as far ahead on the other.
+fn calendar_second_of(time: Timestamp, now: Now) -> CalendarSecond {
+    seconds_of(now.calendar()).saturating_add(time.since(now.time).as_secs_ceil() as u32)
+}
+
 impl Finality {
     /// Whether the units of a total will never change again.
     pub fn is_final(&self, series: &Series, key: Key, window: Window) -> bool {
-        window.ends_at <= series.closed_through(self.head.reached)
-            && !self.reserved.contains_key(&(key, window))
+        let is_closed = window.ends_at <= series.closed_through(self.head.reached);
+        is_closed && !self.reserved.contains_key(&(key, window))
     }
 
     /// The totals that wait for reservations, each with the second at which its wait ends at the
     /// latest, unless a reservation is prolonged.
-    pub fn reserved(&self) -> impl Iterator<Item = (ReservedTotal, u32)> {
+    pub fn reserved(&self) -> impl Iterator<Item = (ReservedTotal, CalendarSecond)> {
         self.reserved.values().copied()
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! A clear takes effect at once, because each access asks whether one covers the key. The keys are
 //! freed and counted later, a few pages at a time. No reply depends on when that happens.
+//!
+//! For example, after a clear of `user:`, the key `user:1` reads as missing though it is still in
+//! its [page](crate::page). If it is written again, the new value stays.
 
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;
@@ -22,8 +25,9 @@ pub(super) const CLEARS_MAX: usize = 256;
 /// Clients have the databases `0..DATABASES`. Number `DATABASES` is the last, and has the texts of
 /// scripts, which a clear of `ALL_DATABASES` keeps.
 pub fn is_cleared(cleared: u8, prefix: &[u8], database: u8, name: &[u8]) -> bool {
-    (cleared == database || cleared == ALL_DATABASES && database < DATABASES)
-        && name.starts_with(prefix)
+    let is_of_clients = database < DATABASES;
+    let covers_database = cleared == database || (cleared == ALL_DATABASES && is_of_clients);
+    covers_database && name.starts_with(prefix)
 }
 
 #[derive(Clone)]

@@ -3,6 +3,9 @@
 
 use alloc::vec::Vec;
 
+/// The size of the length that [`put_bytes`] writes.
+const LENGTH_BYTES: usize = size_of::<u32>();
+
 /// Takes `N` bytes from the front of `bytes`.
 pub fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     bytes.split_off(..N)?.try_into().ok()
@@ -17,11 +20,11 @@ pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
 
 /// As [`put_bytes`], with the bytes that `write` appends.
 pub fn put_written(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
-    out.extend([0; 4]);
+    out.extend([0; LENGTH_BYTES]);
     let start = out.len();
     write(out);
     let length = (out.len() - start) as u32;
-    out[start - 4..start].copy_from_slice(&length.to_le_bytes());
+    out[start - LENGTH_BYTES..start].copy_from_slice(&length.to_le_bytes());
 }
 
 /// The reverse of [`put_bytes`].

@@ -1,7 +1,10 @@
 //! Frees the number of a removed limit from the counters that still have it.
 //!
-//! A counter is found by its key. Its number only says against whose cap it counts. So each node
-//! changes those by itself, on any thread, and replicas do not compare them.
+//! For example, limit number 7 is removed while it has 1,000 counters. They get the number
+//! [`LimitId::INLINE`], so that they do not count against the cap of a later limit with number 7.
+//!
+//! A counter is found by its key, and the number only says against whose cap it counts. So each
+//! node changes the numbers by itself, on any thread, and replicas do not compare them.
 
 use alloc::collections::BTreeSet;
 
@@ -13,7 +16,7 @@ use super::Table;
 use super::slot::{SlotKind, Word, WordState};
 
 impl Table {
-    /// Says whether the hash includes the counters' limits, as that of 0.4.0 does. It does not in a
+    /// Sets whether the hash includes the counters' limits, as that of 0.4.0 does. It does not in a
     /// new table. Replicas must switch between the same two commands.
     pub fn set_hashes_limits(&self, hashes: bool) {
         // Relaxed, here and below: only the thread that applies commands depends on the moment.
@@ -44,6 +47,7 @@ impl Table {
                 slot.set_limit(LimitId::INLINE);
                 slot.unlock(word);
             }
+            // Go on to the next slot, even if this one could not be locked.
             true
         });
     }

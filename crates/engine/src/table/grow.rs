@@ -45,7 +45,7 @@ impl Shard {
         if array.next(guard).is_none() {
             let live = self.live.load(Ordering::Relaxed);
             // Rounding down makes it at most a sixteenth smaller, which is still far from full.
-            let slots = nearest_whole(probe::slots_for(live, self.slots_at_first));
+            let slots = nearest_whole(probe::slots_after_move(live, self.slots_at_first));
             let number = array.number.wrapping_add(1);
             array.offer_next(Array::new(number, slots, &self.pool), guard);
         }

@@ -1,4 +1,8 @@
-//! The heap of a counter's permits: its top, and the units in it. `stakes` has its records.
+//! The [permits](crate::permit::Permit) that use one counter of a concurrency limit. They form a
+//! heap, with the one that expires first at the top. [`stakes`](super::stakes) has its records.
+//!
+//! For example, a permit of 2 units expires in 10 seconds, and one of 3 units in 30. Then 5 units
+//! are in use, and the first is at the top. After 10 seconds, [`Heap::fill`] reads 3.
 
 use crate::kinds::{Cell, Fill};
 use crate::time::{Now, Timestamp};

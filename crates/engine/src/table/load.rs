@@ -71,7 +71,7 @@ impl Table {
         let per_shard = (per_shard + 4 * per_shard.isqrt()).min(u32::MAX.into()) as u32;
 
         for shard in &mut self.shards {
-            if probe::slots_holding(per_shard, shard.slots_at_first) > shard.slots_at_first {
+            if probe::slots_to_load(per_shard, shard.slots_at_first) > shard.slots_at_first {
                 let pool = alloc::sync::Arc::clone(&shard.pool);
                 *shard = Shard::for_keys(per_shard, shard.slots_at_first, &pool);
             }

@@ -19,10 +19,17 @@ pub(super) const SEGMENT_SLOTS: usize = if cfg!(any(test, table_model)) { 4 } el
 /// Rounds to a number of slots that fills whole segments. Some arrays become smaller by this and
 /// some larger, so on average they have the intended size. Small arrays are not rounded down, since
 /// a part of a segment is a large part of a small array.
+///
+/// For example, 4,200 becomes 4,096, and 4,400 becomes 4,608. But 600 stays, and [`Slots::vacant`]
+/// rounds it up to 1,024.
 pub(super) const fn nearest_whole(slots: u32) -> u32 {
-    const FEW: u32 = 8 * SEGMENT_SLOTS as u32;
-    const HALF: u32 = SEGMENT_SLOTS as u32 / 2;
-    if slots < FEW { slots } else { slots.saturating_add(HALF) & !(SEGMENT_SLOTS as u32 - 1) }
+    const SMALL_ARRAY_SLOTS: u32 = 8 * SEGMENT_SLOTS as u32;
+    const HALF_SEGMENT: u32 = SEGMENT_SLOTS as u32 / 2;
+    if slots < SMALL_ARRAY_SLOTS {
+        slots
+    } else {
+        slots.saturating_add(HALF_SEGMENT) & !(SEGMENT_SLOTS as u32 - 1)
+    }
 }
 
 const _: () = assert!(SEGMENT_SLOTS.is_power_of_two());

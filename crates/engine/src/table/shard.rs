@@ -66,7 +66,7 @@ impl Shard {
 
     /// An empty shard that takes `keys` counters without growing.
     pub(super) fn for_keys(keys: u32, slots_at_first: u32, pool: &Arc<Segments>) -> Self {
-        let slots = probe::slots_holding(keys, slots_at_first);
+        let slots = probe::slots_to_load(keys, slots_at_first);
         Self::with_sizes(slots, slots_at_first, pool)
     }
 

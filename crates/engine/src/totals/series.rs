@@ -2,7 +2,9 @@
 //!
 //! Times are calendar seconds since the epoch.
 //!
-//! See also [customers] and [strangers].
+//! For example, a monthly limit with 1,000 [customers] has 1,000 totals for May, and one
+//! [`Series`]. That has what concerns them all: how long totals are kept, when they are final, and
+//! when [strangers] got no total for lack of memory.
 //!
 //! [totals]: crate::totals::Total
 //! [customers]: crate::totals::Customer
