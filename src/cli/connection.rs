@@ -160,6 +160,7 @@ impl ServerArgs {
             ..Options::default()
         };
         Client::connect(&*self.server, options).await.map_err(|error| match error {
+            // If the very first field of the answer is wrong, the port speaks another protocol.
             ClientError::BadAnswer(error) if error.offset == 0 => CommandError::WrongPort {
                 server: self.server.clone(),
                 found: OtherProtocol::from_length(error.found),

@@ -1,5 +1,9 @@
 //! `tollkeeper identity`: records which account an API key or session belongs to, through the admin
 //! address.
+//!
+//! After `identity put api_key=k1 account=a7 tier=pro`, the next check with the key `k1` counts for
+//! the account `a7`, under the quotas of the tier `pro`. An account can also have attributes, such
+//! as `billing_day=15`. The help calls the day on which a calendar window begins its *anchor*.
 
 use std::process::ExitCode;
 
@@ -19,6 +23,9 @@ use super::http::{ABSENT, AdminClient};
 use super::pages::{Paging, more};
 use super::request::Attribute;
 use super::text::{dash, printable, table};
+
+/// An import can name who makes its changes, but the record of an identity does not store that.
+const NO_AUTHOR: &str = "";
 
 /// Why the words of a command name no single identity or account.
 #[derive(Debug, thiserror::Error)]
@@ -113,11 +120,18 @@ impl IdentityCommand {
             IdentityAction::Put(identity) => identity.put(),
             IdentityAction::Get(identity) => identity.get(),
             IdentityAction::List(List { api, accounts, attributes, paging, node }) => {
-                let attribute = accounts.then_some(ACCOUNT).or(attributes.then_some(OF_ACCOUNTS));
-                let select = [("api", api.as_deref()), ("attribute", attribute)];
+                // Two special values of the filter `attribute` select the records of accounts.
+                let filter = if accounts {
+                    Some(ACCOUNT)
+                } else if attributes {
+                    Some(OF_ACCOUNTS)
+                } else {
+                    None
+                };
+                let select = [("api", api.as_deref()), ("attribute", filter)];
                 Ok(node.show(paging.read(&node, &select), |all| list(&all)))
             }
-            IdentityAction::Import(import) => Ok(import.run::<Identities>("")),
+            IdentityAction::Import(import) => Ok(import.run::<Identities>(NO_AUTHOR)),
             IdentityAction::Export(export) => Ok(export.run::<Identities>()),
             IdentityAction::Remove(identity) => identity.remove(),
         };
@@ -135,11 +149,13 @@ enum Purpose {
 }
 
 impl IdentityArgs {
-    /// The request, and for `put` the pairs after its first one.
+    /// Reads the words. The first pair other than the account and its tier goes into the request,
+    /// and any later pairs are returned beside it. A pair may be an identity (`api_key=k1`) or an
+    /// attribute of the account (`billing_day=15`): the server tells them apart by its policy.
     fn body(&self, purpose: Purpose) -> Result<(NamedIdentity, Vec<Attribute>), IdentityArgsError> {
         let is_put = purpose == Purpose::Put;
         let mut body = NamedIdentity::default();
-        let mut more = Vec::new();
+        let mut extra_pairs = Vec::new();
 
         let mut words = self.words.as_slice();
         if let [api, rest @ ..] = words
@@ -159,27 +175,32 @@ impl IdentityArgs {
                     body.attribute = Some(name);
                     body.value = Some(value);
                 }
-                _ if is_put => more.push(Attribute { name, value }),
+                _ if is_put => extra_pairs.push(Attribute { name, value }),
                 _ => return Err(IdentityArgsError::Second(word.clone())),
             }
         }
 
-        let lacks_tier = is_put && body.tier.is_none();
-        let is_about_account = body.account.is_some() && !lacks_tier;
+        let is_about_account = match purpose {
+            Purpose::Put => body.account.is_some() && body.tier.is_some(),
+            Purpose::Find => body.account.is_some(),
+        };
         if body.value.is_none() && !is_about_account {
             let other = if is_put { "account=… tier=…" } else { "account=…" };
             return Err(IdentityArgsError::Missing { other });
         }
-        Ok((body, more))
+        Ok((body, extra_pairs))
     }
 
     fn put(self) -> Result<ExitCode, IdentityArgsError> {
-        let (body, more) = self.body(Purpose::Put)?;
-        if !more.is_empty() && body.account.is_none() {
+        let (body, extra_pairs) = self.body(Purpose::Put)?;
+        if !extra_pairs.is_empty() && body.account.is_none() {
             return Err(IdentityArgsError::NoAccount);
         }
-        if !more.is_empty() || body.value.as_deref() == Some("") {
-            return Ok(self.put_all(body, more));
+
+        // In a row of a batch, an empty value such as `billing_day=` removes the attribute.
+        let removes_attribute = body.value.as_deref() == Some("");
+        if !extra_pairs.is_empty() || removes_attribute {
+            return Ok(self.put_all(body, extra_pairs));
         }
 
         let answer = self.node.post("/v1/identities", &body);
@@ -195,12 +216,12 @@ impl IdentityArgs {
     }
 
     /// Records several things about one account, all or none.
-    fn put_all(&self, body: NamedIdentity, more: Vec<Attribute>) -> ExitCode {
+    fn put_all(&self, body: NamedIdentity, extra_pairs: Vec<Attribute>) -> ExitCode {
         let NamedIdentity { api, attribute, value, account, tier } = body;
         let common = IdentityRow { api, account, ..IdentityRow::default() };
 
         let mut rows = vec![IdentityRow { attribute, value, ..common.clone() }];
-        for Attribute { name, value } in more {
+        for Attribute { name, value } in extra_pairs {
             rows.push(IdentityRow { attribute: Some(name), value: Some(value), ..common.clone() });
         }
         if tier.is_some() {

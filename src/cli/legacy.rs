@@ -82,7 +82,7 @@ fn take_ignored_settings(arguments: &mut Vec<OsString>) -> Result<Vec<String>, O
     let mut ignored = Vec::new();
     for key in IGNORED_KEYS {
         let flag = format!("--{}", key.replace('_', "-"));
-        if !take(arguments, &flag)?.is_empty() {
+        if !take_flag(arguments, &flag)?.is_empty() {
             ignored.push(flag);
         }
 
@@ -96,9 +96,9 @@ fn take_ignored_settings(arguments: &mut Vec<OsString>) -> Result<Vec<String>, O
 
 /// The new flag follows the three words `tollkeeper override ACTION`.
 fn replace_by_with_who(arguments: &mut Vec<OsString>) -> Result<(), OldFlagError> {
-    let by = take(arguments, "--by")?;
+    let by = take_flag(arguments, "--by")?;
     if let Some(author) = by.first() {
-        if by.iter().chain(&take(arguments, "--who")?).any(|other| other != author) {
+        if by.iter().chain(&take_flag(arguments, "--who")?).any(|other| other != author) {
             return Err(OldFlagError::TwoAuthors);
         }
         arguments.insert(3, format!("--who={author}").into());
@@ -107,7 +107,7 @@ fn replace_by_with_who(arguments: &mut Vec<OsString>) -> Result<(), OldFlagError
 }
 
 /// Removes each `FLAG VALUE` and `FLAG=VALUE` before `--`, and returns the values.
-fn take(arguments: &mut Vec<OsString>, flag: &str) -> Result<Vec<String>, OldFlagError> {
+fn take_flag(arguments: &mut Vec<OsString>, flag: &str) -> Result<Vec<String>, OldFlagError> {
     let text = |word: &OsStr| word.to_string_lossy().into_owned();
     let mut values = Vec::new();
     let mut index = 0;

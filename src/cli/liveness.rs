@@ -16,7 +16,8 @@ use ureq::{Agent, Error};
 /// nothing of the request.
 const WORK_TIME_MAX: Duration = Duration::from_secs(3600);
 
-/// How many pauses between two probes fit into the longest silence.
+/// How many pauses between two probes fit into the longest silence. If a server may be silent for
+/// 20 s, the client probes it after each 2 s without an answer.
 const PROBES: u32 = 10;
 
 /// A client whose reads fail once neither they nor `probe_url` got an answer for `silence_max`.

@@ -79,7 +79,7 @@ impl Page for OverrideList {
 }
 
 impl Paging {
-    /// Joins the pages of a list to one answer. `select` are further parameters.
+    /// Joins the pages of a list to one answer. `select` has the filters for the query.
     pub(super) fn read<T: Page>(
         &self,
         node: &AdminClient,
@@ -90,6 +90,7 @@ impl Paging {
         {
             let (page, _) = self.read_page(node, select, list.count(), list.next())?;
             list.append(page);
+            // The server's JSON has only the first page, so it is written anew below.
             json.clear();
         }
 

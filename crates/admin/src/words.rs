@@ -39,7 +39,7 @@ fn in_two_units(nanos: u64, (large, large_name): Unit, (small, small_name): Unit
 fn in_one_unit(nanos: u64) -> String {
     const SHORT: [Unit; 3] = [(SECOND, "s"), (MILLISECOND, "ms"), (MICROSECOND, "µs")];
     let unit_of = |nanos| SHORT.into_iter().find(|(unit, _)| nanos >= *unit);
-    let Some((unit, _)) = unit_of(nanos) else { return format!("{nanos} ns") };
+    let Some((unit, name)) = unit_of(nanos) else { return format!("{nanos} ns") };
 
     let step = if unit <= MILLISECOND && nanos >= 100 * unit {
         10 * unit
@@ -51,7 +51,7 @@ fn in_one_unit(nanos: u64) -> String {
     let rounded = nanos.div_ceil(step) * step;
 
     // 995 ms rounds up to 1000 ms, which is printed as 1 s.
-    let (unit, name) = unit_of(rounded).unwrap_or(SHORT[2]);
+    let (unit, name) = unit_of(rounded).unwrap_or((unit, name));
     let whole = rounded / unit;
     let tenths = rounded % unit * 10 / unit;
     match tenths {
@@ -79,7 +79,10 @@ pub fn grouped(number: u64) -> String {
 
 /// A rate, without its unit: `0`, `2.5`, `1,204`.
 pub fn rate(rate: f32) -> String {
-    if rate > 0.0 && rate < 9.95 {
+    /// From here on, a rate with one decimal would be printed as `10.0` or more.
+    const ROUNDS_TO_TEN: f32 = 9.95;
+
+    if rate > 0.0 && rate < ROUNDS_TO_TEN {
         format!("{:.1}", rate.max(0.1))
     } else {
         grouped(rate.round() as u64)

@@ -47,8 +47,8 @@ impl LoadedPolicy {
         self.overridden.clear();
         if !overrides.is_empty() {
             let handles = self.policy.handles();
-            let last = handles.iter().map(|handle| Handle::place_of(handle.number()) + 1).max();
-            self.overridden.resize(last.unwrap_or_default(), false);
+            let places = handles.iter().map(|handle| Handle::place_of(handle.number()) + 1).max();
+            self.overridden.resize(places.unwrap_or_default(), false);
             for handle in handles {
                 let touched = handle.limits().iter().any(|limit| overrides.touches(limit.id));
                 self.overridden[Handle::place_of(handle.number())] = touched;

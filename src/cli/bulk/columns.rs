@@ -1,4 +1,7 @@
 //! Finds out what the names in the header of a file stand for.
+//!
+//! In the header `API Key,customer_id,email`, the first name stands for `api_key`. The second needs
+//! `--column account=customer_id`, and the third `--ignore email`.
 
 use std::str::FromStr;
 
@@ -69,7 +72,7 @@ pub(super) enum Column<'c> {
     Unnamed,
 }
 
-/// `API Key` is `api_key`.
+/// Compares names without regard to case, spaces, `_` and `-`, so `API Key` is like `api_key`.
 fn is_like(one: &str, other: &str) -> bool {
     fn letters(name: &str) -> impl Iterator<Item = char> {
         let counts = |letter: &char| !letter.is_whitespace() && !matches!(letter, '_' | '-');
@@ -100,7 +103,8 @@ impl Columns {
     }
 
     fn find(&self, name: &str) -> Option<Column<'_>> {
-        // The mark of UTF-8 at the start of a second file keeps its quotes from being read as such.
+        // If two files were joined, the second header may begin with a byte order mark. The CSV
+        // reader then takes the quotes of its first name for text, so they are removed here.
         let name = cell::trim(name).trim_matches('"');
         if let Some(renamed) = self.renamed.iter().find(|renamed| is_like(&renamed.in_file, name)) {
             return Some(Column::Known(&renamed.column));
@@ -143,7 +147,7 @@ impl Columns {
         };
         let found: Vec<_> = names.clone().map(find).collect();
 
-        // It may be a row of data, with a secret.
+        // A line without any known name may be data with a secret, so the error repeats none of it.
         if !found.iter().any(|column| matches!(column, Some(Column::Known(_)))) {
             return Err(vec![HeaderError::NoHeader { known: self.listed_names() }]);
         }

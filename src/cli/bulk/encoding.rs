@@ -34,9 +34,11 @@ pub(super) struct Decoded {
 /// Reads UTF-8, UTF-16 or Windows-1252. A byte order mark stays in the text.
 pub(super) fn decode(bytes: Vec<u8>) -> Result<Decoded, EncodingError> {
     let text = match bytes[..] {
+        // These are the signatures of ZIP (.xlsx) and of older Office files (.xls).
         [b'P', b'K', 3, 4, ..] | [0xD0, 0xCF, 0x11, 0xE0, ..] => {
             return Err(EncodingError::Workbook);
         }
+        // This is the signature of gzip.
         [0x1F, 0x8B, ..] => return Err(EncodingError::Compressed),
         [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => {
             return Err(EncodingError::Utf32);
@@ -75,10 +77,10 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, EncodingError
 
 /// `None` if the bytes look like another code page, or like a mix with UTF-8.
 fn windows_1252(bytes: &[u8]) -> Option<String> {
-    let is_odd = |run: &[u8]| {
+    let is_other_encoding = |run: &[u8]| {
         run.len() > ACCENTS_MAX || (!run.is_empty() && std::str::from_utf8(run).is_ok())
     };
-    if bytes.split(u8::is_ascii).any(is_odd) {
+    if bytes.split(u8::is_ascii).any(is_other_encoding) {
         return None;
     }
     bytes.iter().map(windows_1252_char).collect()

@@ -71,7 +71,7 @@ impl ExportArgs {
 
         match replace_file(&self.path, write) {
             Err(error) => fail(&format!("cannot write {name}: {error}")),
-            // It may be standard output by another name.
+            // A path such as /dev/stdout gets no summary, which would end up among the records.
             Ok(()) if !self.path.is_file() => ExitCode::SUCCESS,
             Ok(()) if self.node.json => {
                 succeed(&json!({ "file": name, "rows": lines.len() }).to_string())
@@ -90,7 +90,8 @@ impl ExportArgs {
 
     fn list<K: Kind>(&self, format: Format) -> Result<Vec<Line>, ServerError> {
         let mut server = BatchClient::new(&self.node, K::PATH)?;
-        let scope = Scope::ask(&mut server, self.api.as_deref(), "")?;
+        let no_author = "";
+        let scope = Scope::ask(&mut server, self.api.as_deref(), no_author)?;
 
         let mut lines = Vec::new();
         K::export(&mut server, &scope, &mut |position, values| {
@@ -154,12 +155,12 @@ fn write<K: Kind>(lines: &[Line], format: Format, out: &mut dyn Write) -> io::Re
 /// Writes a file beside its place, and renames it once it is on disk.
 fn replace_file(path: &Path, write: impl Fn(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
     let old = fs::metadata(path).ok();
-    // A pipe or a device must stay what it is.
+    // A pipe or a device is written directly, because renaming would replace it with a file.
     if old.as_ref().is_some_and(|old| !old.is_file()) {
         return write(&mut OpenOptions::new().write(true).open(path)?);
     }
 
-    // So must a link.
+    // A symbolic link stays too: the file that it points to is replaced.
     let path = if old.is_some() { fs::canonicalize(path)? } else { std::path::absolute(path)? };
     let unfinished = path.with_added_extension(format!("{}.tmp", std::process::id()));
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&unfinished)?;

@@ -71,7 +71,8 @@ pub(in crate::cli) trait Kind {
     const COLUMNS: &[&str];
     /// The columns of an export.
     const EXPORTED: &[&str];
-    /// The last columns of an export, as far as any row needs them.
+    /// Optional columns after [`Self::EXPORTED`], such as the `layer` of overrides. An export has
+    /// them up to the last one in which some row has a value.
     const RARE: &[&str];
 
     /// The records in a row of a file.
@@ -107,7 +108,7 @@ pub(in crate::cli) struct Record {
 
 /// What a command is about.
 pub(in crate::cli) struct Scope {
-    /// The only API.
+    /// The API that `--api` names. `None`: the command is about all APIs.
     pub(super) api: Option<String>,
     /// By API, the attributes that a row may name.
     pub(super) attributes: BTreeMap<String, BTreeSet<String>>,
@@ -170,7 +171,8 @@ impl Scope {
         self.attributes.iter().filter(|(api, _)| is_meant(api)).flat_map(|(_, all)| all).collect()
     }
 
-    /// The API of a row that names this one, or none.
+    /// The API of a row: the one that it has `named`, or else that of `--api`. They must not
+    /// differ.
     pub(super) fn api_of(&self, named: Option<String>) -> Result<Option<String>, RecordError> {
         match (named, &self.api) {
             (Some(named), Some(only)) if named != *only => Err(RecordError::OtherApi(only.clone())),

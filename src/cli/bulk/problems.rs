@@ -54,7 +54,8 @@ impl Problems {
 }
 
 /// A text of the file as a message may repeat it: if it only has words in lower case, or is short
-/// and does not mix letters and digits.
+/// and does not mix letters and digits. So `customer_name` and `5000` are repeated, but `sk_4f9a`
+/// becomes `…`.
 pub(super) fn repeatable(text: &str) -> &str {
     let is_words = text.len() <= 2 * REPEATED_CHARS_MAX
         && text.chars().all(|c| c.is_lowercase() || "_. ".contains(c));

@@ -8,8 +8,8 @@ use crate::cli::{succeed, warn};
 use super::ChartError;
 use super::pods::{Pod, Revision};
 
-/// Its key in the ConfigMap.
-const KEY: &str = "policy.toml";
+/// The key under which the chart's ConfigMap has the policy.
+const POLICY_FILE: &str = "policy.toml";
 
 /// The origin of a policy that a job has applied.
 const ORIGIN: &str = "Helm's values";
@@ -20,13 +20,13 @@ const ORIGINS_OF_VALUES: [&str; 3] = [ORIGIN, "/etc/tollkeeper/policy.toml", "bu
 
 /// The text of a revision's policy, unless it is empty.
 pub(super) fn text(revision: &Revision) -> Result<Option<String>, ChartError> {
-    Ok(revision.file(KEY)?.filter(|text| !text.is_empty()))
+    Ok(revision.file(POLICY_FILE)?.filter(|text| !text.is_empty()))
 }
 
 /// Checks that a revision's policy loads, and passes its tests.
 pub(super) fn check(revision: &Revision) -> Result<(), ChartError> {
     let refused = |why: &str| ChartError::Refused(format!("the value `policy` {why}"));
-    let path = revision.directory.join(KEY);
+    let path = revision.directory.join(POLICY_FILE);
     let (policy, _) = load_with_files(&path, &ANY_SEED).map_err(|error| {
         let _ = error.print();
         refused("is not valid")
@@ -39,7 +39,7 @@ pub(super) fn check(revision: &Revision) -> Result<(), ChartError> {
 
 /// Puts a policy in force at the pods of this revision.
 pub(super) fn apply(revision: &Revision, text: &str) -> Result<(), ChartError> {
-    let body = json!({ "origin": ORIGIN, "files": [{ "name": KEY, "text": text }] });
+    let body = json!({ "origin": ORIGIN, "files": [{ "name": POLICY_FILE, "text": text }] });
     ready_pod(revision)?.post("/v1/policy", &body)?;
     succeed("the policy is in force");
     Ok(())

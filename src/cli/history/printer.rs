@@ -28,6 +28,7 @@ pub(super) struct Printer<'a, const N: usize> {
     rows: u64,
 }
 
+/// A value as the text of a cell. An array is a list of gaps, each written as `CAUSE FROM/TO`.
 fn plain(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -72,7 +73,7 @@ impl<'a, const N: usize> Printer<'a, N> {
         let mut out = io::BufWriter::new(io::stdout().lock());
         if self.attributes.is_none() && self.args.csv {
             let named: String = attributes.iter().map(|name| format!(",key.{name}")).collect();
-            let (first, last) = self.columns.split_at(self.first_columns());
+            let (first, last) = self.columns.split_at(self.leading_column_count());
             let last: String = last.iter().map(|name| format!(",{name}")).collect();
             writeln!(out, "{},hash,key{named}{last}", first.join(","))?;
         }
@@ -93,7 +94,8 @@ impl<'a, const N: usize> Printer<'a, N> {
         out.flush()
     }
 
-    fn first_columns(&self) -> usize {
+    /// How many columns come before the [`LAST_COLUMNS`]. In CSV, the customer stands between them.
+    fn leading_column_count(&self) -> usize {
         self.columns.iter().take_while(|column| !LAST_COLUMNS.contains(column)).count()
     }
 
@@ -108,7 +110,7 @@ impl<'a, const N: usize> Printer<'a, N> {
 
     fn csv_line(&self, HistoryRow { key, hash, values }: &HistoryRow<N>) -> String {
         let mut line = String::new();
-        let (first, last) = values.split_at(self.first_columns());
+        let (first, last) = values.split_at(self.leading_column_count());
         for (column, value) in self.columns.iter().zip(first) {
             match value.as_str() {
                 // A spreadsheet may read times as times.
@@ -168,7 +170,8 @@ impl<'a, const N: usize> Printer<'a, N> {
     }
 
     fn extra_lines(&self, row: &HistoryRow<N>) -> String {
-        let last = self.columns.iter().zip(row.values.iter().map(plain)).skip(self.first_columns());
+        let last =
+            self.columns.iter().zip(row.values.iter().map(plain)).skip(self.leading_column_count());
         let notable = last.filter(|(_, text)| !["", "0"].contains(&text.as_str()));
         notable.map(|(column, text)| format!("\n  {column}: {text}")).collect()
     }

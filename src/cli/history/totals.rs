@@ -1,4 +1,9 @@
-//! `tollkeeper history totals`.
+//! `tollkeeper history totals`: lists the units that each customer has used, for billing.
+//!
+//! A row is one of the [totals](crate::engine::totals), such as 5,000 tokens of one account in
+//! November. It can be billed once it is *final*. A *gap* is a time in which counting may have been
+//! inexact, and its *direction* says whether the total may be too low, too high, or either. Rows go
+//! to standard output, and remarks about them to standard error.
 
 use std::process::ExitCode;
 
@@ -154,7 +159,7 @@ fn direction(total: &TotalRow) -> Option<&str> {
     (!total.is_complete).then(|| total.direction.as_deref().unwrap_or("both"))
 }
 
-fn row(total: TotalRow) -> HistoryRow<12> {
+fn row(total: TotalRow) -> HistoryRow<{ COLUMNS.len() }> {
     let direction = direction(&total).into();
     let values = [
         total.limit.into(),

@@ -58,6 +58,7 @@ impl Init {
         let text = self.case.policy(&self.api);
         let name = self.output.display().to_string();
 
+        // The templates are valid policies, so only the API's name can keep one from compiling.
         let is_name =
             self.api.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
         if !is_name || Policy::compile(&[Source { name: &name, text: &text }], &ANY_SEED).is_err() {

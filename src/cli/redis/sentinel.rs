@@ -1,4 +1,7 @@
 //! Asks a Sentinel for its master.
+//!
+//! A Sentinel is a Redis process that watches servers, and knows which of them is the master now.
+//! It has no keys itself, so an import that is given its address reads from that master.
 
 use crate::engine::cold_sort::ColdSort;
 

@@ -1,4 +1,8 @@
 //! The engine's state during a replay, and the requests that are still running in it.
+//!
+//! The log's times drive the clock. A request that begins at 12:00:00 and takes 3 s is checked at
+//! 12:00:00. If it is allowed, it runs until 12:00:03. Then its permit is released, and its usage
+//! report is charged: the costs that are known only afterwards, such as a language model's tokens.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +20,7 @@ use crate::policy::Handle;
 
 use super::ReplayError;
 
-/// The most requests that run at once. Beyond that, the first to end does so at once.
+/// The most requests that run at once. To make room, the one that would end next is ended early.
 const RUNNING_MAX: usize = 1 << 20;
 
 /// After so many checks, some counters that are fresh again are freed.
@@ -26,9 +30,9 @@ const SWEEP_CHECKS: u64 = 4096;
 #[derive(Clone, Copy)]
 pub(super) struct Call<'c> {
     pub(super) charges: &'c [Charge],
-    /// How long it runs if it is allowed.
+    /// How long it runs if it is allowed, in nanoseconds.
     pub(super) duration: u64,
-    /// What its report charges then.
+    /// What its usage report charges when it ends.
     pub(super) report: &'c [Charge],
 }
 
@@ -79,7 +83,7 @@ impl Counters {
         Now::new(Timestamp::from_nanos(self.time - self.origin + 1), UtcTime::from_nanos(self.time))
     }
 
-    /// Time never goes back.
+    /// Advances the clock to `time`, unless it is later already.
     fn move_to(&mut self, time: u64) {
         self.time = self.time.max(time);
         self.table.reach(self.now());

@@ -9,7 +9,7 @@
 //! | `sources` | where a policy's attributes and meters get their values |
 //! | `counters` | the engine, with the requests that are still running |
 //! | `feed`, `trial`, `tally` | decide by a policy, and count who is denied |
-//! | `liveness` | which limits and rules never apply, and why |
+//! | `never_applied` | which limits and rules never apply, and why |
 //! | `range` | how much it matters that times are in whole seconds |
 //! | `peaks`, `first_policy` | find the quotas that customers need |
 //! | `omissions`, `incomplete`, `advice` | what the log cannot say, and how to log it |
@@ -26,7 +26,7 @@ mod unreadable;
 
 mod counters;
 mod feed;
-mod liveness;
+mod never_applied;
 mod range;
 mod sources;
 mod tally;

@@ -135,7 +135,8 @@ fn values(log: &Log, handle: &Handle, entry: &Entry<'_>) -> Map<String, Value> {
             continue;
         }
 
-        // The parts of a sum have one name.
+        // With `--field tokens=input+output`, two values have the name `tokens`. They are shown as
+        // `tokens(input)` and `tokens(output)`.
         let name = match &wanted.field {
             Some(part) if wanted.is_amount => format!("{}({part})", wanted.name),
             _ => wanted.name.clone(),

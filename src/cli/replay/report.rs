@@ -8,8 +8,8 @@ use crate::engine::cold_sort::ColdSort;
 use crate::engine::time::SECOND;
 
 use super::feed::Change;
-use super::liveness::NeverAppliedRow;
 use super::log::Log;
+use super::never_applied::NeverAppliedRow;
 use super::omissions::{self, Omission};
 use super::peaks::Suggestion;
 use super::rows::{self, CauseRow, CustomerRow, EndpointRow};

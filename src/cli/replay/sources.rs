@@ -1,4 +1,7 @@
 //! Finds where the attributes and meters of a policy get their values in a replay.
+//!
+//! A [`Handle`] expects each attribute at a position, called its slot, and the [`Log`] has an order
+//! of its own. If `user` has slot 2 and is value 4 of each logged request, then `slots[2]` is 4.
 
 use crate::policy::{Handle, Identities, Origin};
 

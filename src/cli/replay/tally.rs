@@ -16,8 +16,9 @@ const ENDPOINT_BYTES_MAX: usize = 200;
 /// The most steps of the timeline.
 const STEPS_MAX: u64 = 120;
 
-/// Their lengths in seconds. Longer ones are whole days.
-const STEPS: [u64; 13] = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 10_800, 21_600];
+/// The lengths that a step can have. Longer steps are whole days. For example, a log of 90 minutes
+/// gets steps of 60 s, because 30 s would make 180 of them.
+const STEP_SECONDS: [u64; 13] = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 10_800, 21_600];
 const DAY_SECONDS: u64 = 86_400;
 
 /// What denies a request.
@@ -49,7 +50,8 @@ pub(super) struct Counts {
     pub(super) requests: u64,
     pub(super) denied: u64,
     pub(super) would_deny: u64,
-    /// When the first and the last of those two kinds began.
+    /// When the first and the last request began that was denied, or would have been. They have a
+    /// meaning only if [`Counts::is_hit`].
     pub(super) first: u64,
     pub(super) last: u64,
 }
@@ -109,7 +111,7 @@ impl DenialTally {
     /// For requests that begin between these times.
     pub(super) fn new(first: u64, last: u64) -> Self {
         let seconds_min = (last - first) / SECOND / STEPS_MAX + 1;
-        let seconds = STEPS.into_iter().find(|seconds| *seconds >= seconds_min);
+        let seconds = STEP_SECONDS.into_iter().find(|seconds| *seconds >= seconds_min);
         let step = seconds.unwrap_or(seconds_min.next_multiple_of(DAY_SECONDS)) * SECOND;
 
         let origin = first - first % step;
@@ -117,7 +119,8 @@ impl DenialTally {
         Self { origin, step, timeline: vec![StepCounts::default(); steps], ..Self::default() }
     }
 
-    /// The index of a customer, who has made the current request.
+    /// Counts the current request for a customer, who is added if new. Returns the customer's
+    /// index.
     pub(super) fn customer(&mut self, name: &[u8]) -> Result<u32, ReplayError> {
         let index = match self.names.get(name) {
             Some(index) => *index,

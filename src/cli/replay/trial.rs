@@ -14,8 +14,8 @@ use super::ReplayError;
 use super::counters::{Call, Counters};
 use super::customers::Customers;
 use super::incomplete::Incomplete;
-use super::liveness::LogEvidence;
 use super::log::{IP, Log, LoggedRequest, METHOD, PATH};
+use super::never_applied::LogEvidence;
 use super::peaks::{Owner, Peaks, Suggestion};
 use super::range::DenialRange;
 use super::sources::Sources;
@@ -171,9 +171,9 @@ impl<'p> Trial<'p> {
         logged: &LoggedRequest<'_>,
     ) {
         let rule = resolved.ok().and_then(|resolved| resolved.rule);
-        self.evidence.note(request, rule, &self.customers.at(logged.entry.start));
-        self.evidence.confirm(&self.buffers.charges, &self.buffers.limits);
-        self.evidence.confirm(&self.buffers.report_charges, &self.buffers.report_limits);
+        self.evidence.note_request(request, rule, &self.customers.at(logged.entry.start));
+        self.evidence.note_charges(&self.buffers.charges, &self.buffers.limits);
+        self.evidence.note_charges(&self.buffers.report_charges, &self.buffers.report_limits);
     }
 
     /// The first thing that a limit needs for a request, and that its line lacks.

@@ -9,7 +9,7 @@ pub(super) fn many(number: u64, thing: &str) -> String {
     format!("{} {thing}{}", grouped(number), if number == 1 { "" } else { "s" })
 }
 
-/// `0.25 %`. Some is never shown as none.
+/// A percentage such as `0.25 %`. One in a million is `< 0.01 %`, so only 0 is shown as `0 %`.
 pub(super) fn percentage(part: u64, all: u64) -> String {
     match part as f64 * 100.0 / all.max(1) as f64 {
         0.0 => "0 %".to_owned(),

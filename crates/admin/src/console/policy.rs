@@ -22,13 +22,18 @@ use super::parts::{attributes, mode, prose, time};
 use super::verdict::{chain, wait};
 use super::{Page, Visit, respond_html};
 
+/// A seed only places keys in the table, and a pasted policy is compared but never put in force.
+const ANY_SEED: Seed = Seed::new([0; 16]);
+
 pub(super) async fn page(visit: &Visit<'_>) -> HttpResult {
     let loaded = visit.port.service.loaded_arc();
     let access = Arc::clone(&visit.request.access);
-    visit.port.reporting.run(move || respond_html(content(&loaded, &access))).await
+    let worker = &visit.port.reporting;
+    worker.run(move || respond_html(content(&loaded, &access))).await
 }
 
 fn content(loaded: &LoadedPolicy, access: &Access) -> Markup {
+    // A policy has one handle for each API as a whole, and one for each class of its requests.
     let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
     let sources = loaded.policy.sources();
 
@@ -104,28 +109,33 @@ pub(super) fn explain(visit: &Visit<'_>) -> Page {
         None => vec![("class", query.request.trim())],
     };
 
-    let fields = target.into_iter().chain([("api", &*query.api)]);
-    let mut fields: Map<String, Value> =
-        fields.map(|(name, is)| (name.into(), is.into())).collect();
-    fields.insert("attributes".to_owned(), attributes(&query.who).into());
+    let pairs = target.into_iter().chain([("api", &*query.api)]);
+    let mut body: Map<String, Value> =
+        pairs.map(|(name, value)| (name.into(), value.into())).collect();
+    body.insert("attributes".to_owned(), attributes(&query.who).into());
 
-    let report =
-        explanation(visit.port, visit.request, &CheckRequest::from_fields(Fields(fields))?)?;
+    let report = explanation(visit.port, visit.request, &CheckRequest::from_fields(Fields(body))?)?;
     let is_allowed = report.decision.as_deref() == Some("allow");
+    let binding_limit = report.limits.iter().find(|limit| limit.binds);
+    // There is no decision if, for example, the engine refuses the charges of the request.
+    let deciding_limit = binding_limit.filter(|_| report.decision.is_some());
+
     Ok(html! {
         p .notice.good[is_allowed].bad[!is_allowed] {
-            @match (&report.rule, report.limits.iter().find(|limit| limit.binds)) {
-                (Some(rule), _) => strong { "The rule " code { (rule) } " answers." },
-                _ if is_allowed => { strong { "It would pass." } " Nothing was charged." },
-                (_, Some(limit)) if report.decision.is_some() => {
-                    strong { "Denied by " (limit.limit) "." }
-                    " " (wait(visit, limit)) (chain(&report.limits, limit))
-                },
-                _ => strong { "It would get no decision." },
+            @if let Some(rule) = &report.rule {
+                strong { "The rule " code { (rule) } " answers." }
+            } @else if is_allowed {
+                strong { "It would pass." } " Nothing was charged."
+            } @else if let Some(limit) = deciding_limit {
+                strong { "Denied by " (limit.limit) "." }
+                " " (wait(visit, limit)) (chain(&report.limits, limit))
+            } @else {
+                strong { "It would get no decision." }
             }
         }
-        @if let Some(answer) = report.in_cluster() {
-            p .muted { "In a cluster" (prose(&answer)) "." }
+        // The rest begins with its own punctuation: ": …" or ", if it were allowed: …".
+        @if let Some(rest_of_sentence) = report.in_cluster() {
+            p .muted { "In a cluster" (prose(&rest_of_sentence)) "." }
         }
         table {
             thead { tr { th .wide { "Limit" } th { "Cost" } th { "Used" } th { "Left" } } }
@@ -151,18 +161,19 @@ pub(super) fn explain(visit: &Visit<'_>) -> Page {
 
 /// The answer to the form "Compare with another policy".
 pub(crate) async fn compare(port: &AdminPort, request: HttpRequest) -> HttpResult {
-    let mut fields = fields(&request, &["file", "text"])?;
-    let file = fields.take_needed_text("file")?;
-    let text = fields.take_needed_text("text")?;
+    let mut form = fields(&request, &["file", "text"])?;
+    let file = form.take_needed_text("file")?;
+    let text = form.take_needed_text("text")?;
     let old = Arc::clone(&port.service.loaded().policy);
     let compare = move || respond_html(changes(&old, Source { name: &file, text: &text }));
-    port.compiling.run(compare).await
+    let worker = &port.compiling;
+    worker.run(compare).await
 }
 
 fn changes(old: &Policy, new: Source<'_>) -> Markup {
     let others = old.sources().iter().filter(|(name, _)| name != new.name);
     let sources: Vec<_> = others.map(|(name, text)| Source { name, text }).chain([new]).collect();
-    let changes = match Policy::compile(&sources, &Seed::new([0; 16])) {
+    let changes = match Policy::compile(&sources, &ANY_SEED) {
         Ok(new) => diff(old, &new),
         Err(errors) => {
             return html! { p .notice.bad { "This policy has errors." } pre { (errors) } };

@@ -97,7 +97,8 @@ impl Connections {
             None => true,
         };
 
-        if before >= self.max() || (!has_memory && before >= CONNECTIONS_MIN) {
+        let exceeds_budget = !has_memory && before >= CONNECTIONS_MIN;
+        if before >= self.max() || exceeds_budget {
             self.uncount();
             return None;
         }

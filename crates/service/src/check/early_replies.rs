@@ -1,4 +1,7 @@
 //! A connection's side of [early replies](tollkeeper_redis::early).
+//!
+//! An early reply is sent to a Redis client before the cluster's log has committed its command. It
+//! comes with a [`Ticket`], by which the connection can later ask for the command's [`Fate`].
 
 use std::future::poll_fn;
 use std::time::Duration;
@@ -15,7 +18,9 @@ use super::relay::Relayed;
 pub struct Unconfirmed(Option<Ticket>);
 
 impl Unconfirmed {
-    /// A ticket covers only its own term, so one of an earlier term stays unless it is committed.
+    /// Notes another early reply. Its ticket also stands for all earlier ones of the same Raft
+    /// term, and replaces them. But a ticket of term 5 says nothing about term 4, so one of term 4
+    /// stays unless it is known to be committed.
     pub(super) fn add(&mut self, ticket: Ticket, store: &dyn EarlyStore) {
         let is_covered =
             |last: Ticket| last.term == ticket.term || store.fate(last) == Some(Fate::Committed);

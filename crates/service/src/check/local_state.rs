@@ -1,5 +1,8 @@
 //! The data that local answers and arrears both use: the engine's [`Local`] under its lock, and the
 //! means to wake those who act on it.
+//!
+//! A node gives [local answers](super::LocalAnswers) when no exact decision comes in time. What it
+//! must tell the log afterwards are its [arrears](super::Arrears).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -34,7 +37,7 @@ pub(super) struct LocalState {
     pub(super) in_arrears: Notify,
     /// A runtime that outlasts those of the frontends.
     pub(super) lasting: OnceLock<tokio::runtime::Handle>,
-    /// The waits for outcomes that have moved there.
+    /// The tasks that go on waiting for outcomes on the `lasting` runtime.
     pub(super) moved_waits: Mutex<tokio::task::JoinSet<()>>,
     /// How long checks on the HTTP and Redis ports wait for the log.
     pub(super) answer_within: OnceLock<Nanos>,
@@ -76,6 +79,7 @@ impl LocalState {
         self.in_arrears.notify_one();
     }
 
+    /// Takes the lock, and first performs the resets that Raft's thread has left in `reset`.
     pub(super) fn lock(&self) -> MutexGuard<'_, Local> {
         let mut local = lock(&self.local);
         for charge in lock(&self.resets).try_iter().take(RESETS_MAX) {

@@ -71,9 +71,9 @@ impl ParkingSlots {
         // Half of the slots are reserves, divided equally among the APIs that have a `delay`.
         let reserve = slots_max / 2 / self.apis.max(1);
         let others = self.of_api.iter().filter(|(other, _)| **other != api);
-        let used: u64 = others.map(|(_, taken)| reserve.min(*taken)).sum();
-        let unused = (self.apis.saturating_sub(1) * reserve).saturating_sub(used);
-        let free = slots_max.saturating_sub(self.of_api.values().sum::<u64>() + unused);
+        let used_reserves: u64 = others.map(|(_, taken)| reserve.min(*taken)).sum();
+        let unused_reserves = (self.apis.saturating_sub(1) * reserve).saturating_sub(used_reserves);
+        let free = slots_max.saturating_sub(self.of_api.values().sum::<u64>() + unused_reserves);
 
         // With more APIs than reserved slots, an API gets half at most, as a key does.
         let taken = self.of_api.get(&api).copied().unwrap_or_default();

@@ -55,7 +55,8 @@ pub async fn relay_wakes() {
     }
 }
 
-/// Polls replies of the log, so that they wake their task through the relay.
+/// Polls replies of the log, so that they wake their task through the relay. It keeps the waker of
+/// the last poll, and has none before the first poll or on a thread without a relay.
 #[derive(Default)]
 pub(super) struct Relayed(Option<Arc<RelayWaker>>);
 

@@ -1,4 +1,8 @@
 //! Hands the few checks and reports that are examined to `observe/activity/liveness.rs`.
+//!
+//! That file finds limits and rules that never apply, such as a limit per `user` when no request
+//! brings a user. To *examine* a request is to compare it with each limit and rule of its API. A
+//! *report* is the call by which a client tells the cost of a request afterwards.
 
 use tollkeeper_platform::metrics::cells::OutcomeLabel;
 use tollkeeper_policy::{Handle, Occasion, RequestPart};
@@ -27,7 +31,7 @@ impl Decider {
         }
     }
 
-    /// Examines a check with this outcome, or else a report.
+    /// Examines an item. `outcome` is that of a check, or `None` if the item is a report.
     #[cold]
     #[inline(never)]
     pub(super) fn sample_item(

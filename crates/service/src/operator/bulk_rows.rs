@@ -27,7 +27,8 @@ impl BulkRows<'_> {
     /// # Errors
     /// There are more than [`ROWS_MAX`], or the cluster could not carry them out.
     pub async fn check(self, rows: Vec<Row>) -> Result<RowsReport, RowsError> {
-        // An export begins without rows, and also works beside older nodes.
+        // An export begins by checking an empty list of rows. That must also work while some nodes
+        // are too old for batches, so in that case this node does not catch up with the log first.
         if !rows.is_empty() || self.service.peers().obstacle_to(NewerChange::Batch).is_none() {
             self.submitter.catch_up().await?;
         }
@@ -84,6 +85,7 @@ fn plan_rows(core: &Core, loaded: &LoadedPolicy, rows: Vec<Row>) -> (RowsReport,
     let mut row_of_change = Vec::new();
     for (index, row) in rows.into_iter().enumerate() {
         reports.push(plan.add(row));
+        // A row can add any number of changes. Each of them gets the index of this row.
         row_of_change.resize(plan.changes.len(), index);
     }
 

@@ -106,14 +106,14 @@ pub async fn repair_clock(
     by: Author,
 ) -> Result<ClusterStatus, ClusterError> {
     let before = format_time(service.now().aligned());
-    let log = move |service: &Service, what: &str| {
+    let audit = move |service: &Service, what: &str| {
         let after = format_time(service.now().aligned());
         service.audit().push(Changed { by, what: what.to_owned(), before, after });
     };
 
     if let Ok(cluster) = service.cluster_control() {
         cluster.repair_clock().await?;
-        log(service, "clock of the cluster");
+        audit(service, "clock of the cluster");
         return cluster.status().await;
     }
 
@@ -123,7 +123,7 @@ pub async fn repair_clock(
         if !owned.wall_time().set_windows_back() {
             return None;
         }
-        log(&owned, "clock of the node");
+        audit(&owned, "clock of the node");
         owned.snapshots().request()
     });
     let snapshot = repair.await.map_err(|error| ClusterError::Refused(error.to_string()))?;

@@ -128,6 +128,7 @@ impl Eraser<'_> {
             }
             tokio::task::yield_now().await;
         }
+        // Holds begin once all members know data format 7, so this tests for older members.
         erased.balances = self.core.state.have_holds_begun().then_some(own_balances);
         erased
     }

@@ -25,7 +25,8 @@ struct UnsentFalls {
     falls: VecDeque<Fall>,
     /// How many of the first falls this node has had as the leader. The followers may have
     /// forgotten them, so it sends them also after it has lost the lead.
-    own: usize,
+    seen_as_leader: usize,
+    /// How many falls were lost for lack of room since this count was last taken.
     dropped: u64,
 }
 
@@ -51,7 +52,7 @@ impl FallQueue {
         unsent.falls.extend(falls.all);
         let surplus = unsent.falls.len().saturating_sub(falls_max);
         unsent.falls.drain(..surplus);
-        unsent.own = unsent.own.saturating_sub(surplus);
+        unsent.seen_as_leader = unsent.seen_as_leader.saturating_sub(surplus);
         unsent.dropped += falls.dropped + surplus as u64;
     }
 }
@@ -76,16 +77,17 @@ impl LowBalances<'_> {
 
         let mut unsent = lock(&self.queue.0);
         let dropped = core::mem::take(&mut unsent.dropped);
-        let UnsentFalls { falls, own, .. } = &mut *unsent;
+        let UnsentFalls { falls, seen_as_leader, .. } = &mut *unsent;
         if is_follower {
-            let old = falls.range(*own..).take_while(|fall| fall.at < oldest).count();
-            falls.drain(*own..*own + old);
+            let expired =
+                falls.range(*seen_as_leader..).take_while(|fall| fall.at < oldest).count();
+            falls.drain(*seen_as_leader..*seen_as_leader + expired);
         } else {
-            *own = falls.len();
+            *seen_as_leader = falls.len();
         }
 
-        let count = count_max.min(*own);
-        *own -= count;
+        let count = count_max.min(*seen_as_leader);
+        *seen_as_leader -= count;
         let all = falls.drain(..count).collect();
         if falls.is_empty() {
             falls.shrink_to_fit();

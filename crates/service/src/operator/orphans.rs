@@ -1,4 +1,7 @@
 //! Keeps a new policy from leaving prepaid balances without a limit.
+//!
+//! For example, customers have bought credits for `shop.tokens`, and the next policy lacks that
+//! limit. Nobody could spend those [credits](tollkeeper_engine::credits), so the policy is refused.
 
 use tollkeeper_engine::state::State;
 use tollkeeper_policy::Policy;
@@ -28,7 +31,8 @@ pub fn check_balances(state: &State, policy: &Policy) -> Result<(), OrphanedBala
         return Ok(());
     };
 
-    // After a crash, no snapshot may have the names yet.
+    // The names of the API and the limit are saved with the totals. After a crash they can be
+    // missing, if no snapshot had them yet. The message then has the placeholder `API.OLD`.
     let head = state.totals().lock_head();
     let series = head.series.get(&id);
     let api = series.map_or("API", |series| series.api.as_str());

@@ -76,7 +76,8 @@ pub(super) fn check_identity(policy: &Policy, identity: &Identity) -> Result<(),
     let Identity { api, attribute, account, .. } = identity;
     let handle = api_named(policy, api)?;
     if is_transition(attribute) {
-        // Only nodes make these. One that fits no calendar is never read.
+        // Such a record says how an account gets from old calendar windows to new ones. It needs no
+        // check: only nodes make them, and one that fits no calendar is never read.
         return Ok(());
     }
 
@@ -97,6 +98,7 @@ pub(super) fn check_identity(policy: &Policy, identity: &Identity) -> Result<(),
     }
 
     if let Some(name) = account_attribute(attribute) {
+        // The record of an account's attribute keeps its value in the field `tier`.
         check_account_value(handle, name, account.tier.as_deref().unwrap_or_default())?;
     } else if let Some(tier) = account.tier.as_deref()
         && !handle.tiers().any(|known| known == tier)

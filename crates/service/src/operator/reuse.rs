@@ -1,5 +1,8 @@
 //! Passes the numbers of removed limits and APIs to new ones, which inherit nothing with them.
 //! `docs/internals/lifetimes.md` lists all that has such numbers.
+//!
+//! Counters and metrics know a limit only by its number. If the removed limit `search` had the
+//! number 7, and a new limit `upload` gets it, then `upload` must not show the denials of `search`.
 
 use tollkeeper_platform::metrics::cells::APIS_MAX;
 use tollkeeper_policy::maxima::COUNTED_APIS_MAX;
@@ -16,6 +19,7 @@ impl Policies<'_> {
         numbers: &mut Numbers,
         next: &Policy,
     ) -> Result<(), OutOfNumbers> {
+        // Holds begin once all members know data format 7. Until then, no number is reused.
         if !self.core.state.have_holds_begun() {
             return Ok(());
         }

@@ -15,6 +15,9 @@ use crate::{Core, SnapshotFailure};
 
 use super::snapshots::Snapshots;
 
+/// The most characters of an unknown name that an error repeats.
+const NAME_CHARS_MAX: usize = 128;
+
 /// Why write-offs were not forgiven.
 #[derive(Debug, thiserror::Error)]
 pub enum ForgiveError {
@@ -58,7 +61,7 @@ impl WriteOffs<'_> {
     /// # Errors
     /// See [`ForgiveError`].
     pub async fn forgive(self, name: &str) -> Result<usize, ForgiveError> {
-        let (policy, windows) = self.windows_of(name)?;
+        let (policy_version, windows) = self.windows_of(name)?;
         let count = windows.iter().map(|limit| self.core.state.registry().write_offs(*limit)).max();
 
         let forgive = |limit: LimitId| {
@@ -69,11 +72,12 @@ impl WriteOffs<'_> {
             Group { commands: windows.into_iter().map(forgive).collect(), ..Group::default() };
 
         match self.core.log() {
+            // Shares have no bound while a member of the cluster runs an older release.
             Some(_) if self.core.state.margins().bound().is_none() => {
                 return Err(ForgiveError::Undecided(Undecided::OlderNode));
             }
             Some(log) => {
-                let performed = log.perform(&group, policy, None, None).await;
+                let performed = log.perform(&group, policy_version, None, None).await;
                 performed.unwrap_or(Err(Undecided::Unknown)).map_err(ForgiveError::Undecided)?;
             }
             None => {
@@ -104,7 +108,10 @@ impl WriteOffs<'_> {
         if windows.is_empty() {
             let guess = did_you_mean(name, names.iter().map(String::as_str));
             let help = guess.unwrap_or_else(|| "write API.LIMIT, such as `shop.search`".to_owned());
-            return Err(ForgiveError::NoLimit { name: name.chars().take(128).collect(), help });
+            return Err(ForgiveError::NoLimit {
+                name: name.chars().take(NAME_CHARS_MAX).collect(),
+                help,
+            });
         }
         Ok((policy.log_version(), windows))
     }

@@ -31,7 +31,8 @@ struct ConfinedItem {
     apis: Arc<[Box<str>]>,
 }
 
-/// Whose reservation or permit an item names. Among the limits of one id, the greatest counts.
+/// Whose reservation or permit an item names. If the limits of one id have different owners, the
+/// variant that is listed last wins: one limit of another API makes the whole id `OtherApi`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Owner {
     /// This node does not know the id, but its cluster may.
@@ -64,7 +65,7 @@ impl Requests {
     /// Ends a group with a probe in place of an item. If the probe fails, so does the item.
     pub(crate) fn push_probe(&mut self, index: usize, group: &mut Group) {
         self.items[index].stage = ItemStage::Submitted(group.commands.len());
-        // This id says that its permit has no stakes.
+        // An id of zeros names a permit that counts in no limit, so releasing it changes nothing.
         group.push(Command::Release(PermitId([0; 16])), Operands::default());
         self.confinement.probing = Some(index);
         self.submission.has_more = true;

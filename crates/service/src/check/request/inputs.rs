@@ -1,4 +1,8 @@
 //! Keeps the values and costs that clients have sent, in buffers that all items use.
+//!
+//! An [item](crate::ItemView) is one thing that a client asks for, such as a check. Its [`Handle`]
+//! gives each attribute a position, called a slot. If the first item has `user=ada` and the second
+//! `user=bob`, then `text` is `adabob`, and `values` has the ranges 0..3 and 3..6.
 
 use core::ops::Range;
 
@@ -92,8 +96,8 @@ impl Inputs {
         request: &Request<'_>,
         picked: Option<&[u16]>,
     ) -> usize {
-        let values = self.values.len();
-        let costs = self.costs.len();
+        let values_start = self.values.len();
+        let costs_start = self.costs.len();
         if handle.slots().declares_attributes() {
             self.store_declared(handle, request);
         } else {
@@ -112,8 +116,8 @@ impl Inputs {
 
         self.parts.push(StoredPart {
             handle: handle.number(),
-            values: values..self.values.len(),
-            costs: costs..self.costs.len(),
+            values: values_start..self.values.len(),
+            costs: costs_start..self.costs.len(),
             picked,
             is_report: false,
             rate: None,

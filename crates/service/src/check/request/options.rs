@@ -1,4 +1,4 @@
-//! The options that a frontend sets on an item after it has added it.
+//! The options that a frontend sets on an [item](crate::ItemView) after it has added it.
 
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::time::{Nanos, Timestamp};

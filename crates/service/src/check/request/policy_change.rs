@@ -1,4 +1,9 @@
 //! What becomes of items if the policy changes while they wait for the cluster's log.
+//!
+//! Suppose that a check was resolved under a quota of 100, and a policy with 50 comes into force
+//! before the log performs it. The [item](crate::ItemView) is then resolved again, from its stored
+//! values. Those are stored by position, so this works only if the item's [`Handle`] has kept its
+//! [layout](Handle::layout). Otherwise the client gets [`Problem::StaleHandle`].
 
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::time::Now;
@@ -22,8 +27,9 @@ fn is_final(requests: &Requests, index: usize) -> bool {
 /// position, so their handles must keep their layout.
 pub(crate) fn may_change(requests: &Requests, before: &LoadedPolicy, after: &LoadedPolicy) -> bool {
     // An item that is counted has had its answer.
-    let is_open = |index: &usize| !matches!(requests.items[*index].stage, ItemStage::Counted(_));
-    (0..requests.items.len()).filter(is_open).filter(|index| is_final(requests, *index)).all(
+    let is_unanswered =
+        |index: &usize| !matches!(requests.items[*index].stage, ItemStage::Counted(_));
+    (0..requests.items.len()).filter(is_unanswered).filter(|index| is_final(requests, *index)).all(
         |index| {
             let layout_before = requests.item(index).handle(before).map(Handle::layout);
             let layout_after = requests.item(index).handle(after).map(Handle::layout);
@@ -102,15 +108,15 @@ fn resolve_one_again(
         return false;
     };
 
-    let one_of = |loaded: &LoadedPolicy| {
+    let single_limit_of = |loaded: &LoadedPolicy| {
         loaded.policy.handle(*number).and_then(Handle::single_limit).copied()
     };
-    let one = one_of(loaded).filter(|_| !loaded.is_overridden(*number));
-    item.stage = match (one_of(before), one) {
-        (Some(old), Some(one)) if old.slot == one.slot => {
-            let key = one.key(value.of(&requests.inputs.text));
-            *limit = one.limit_index;
-            requests.charges[item.charges.start] = Charge::new(key, one.quota, one.cost, one.limit);
+    let new = single_limit_of(loaded).filter(|_| !loaded.is_overridden(*number));
+    item.stage = match (single_limit_of(before), new) {
+        (Some(old), Some(new)) if old.slot == new.slot => {
+            let key = new.key(value.of(&requests.inputs.text));
+            *limit = new.limit_index;
+            requests.charges[item.charges.start] = Charge::new(key, new.quota, new.cost, new.limit);
             ItemStage::New
         }
         // The check now needs values that were not stored.

@@ -1,5 +1,9 @@
 //! A rate that a request states in place of the policy's. The policy still says which limits apply,
 //! by which keys they count, and when they are charged.
+//!
+//! For example, the policy has `fixed = "100/min"`. A request that states 20 units in 60 seconds
+//! uses the same counter, with a quota of 20. One that states 20 units in 10 seconds uses another
+//! counter.
 
 use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
 use tollkeeper_engine::key::Key;
@@ -40,11 +44,11 @@ pub(super) fn agree_on_quotas(charges: &mut [Charge]) {
         return;
     }
 
-    let counts = |charge: &Charge| charge.quota.storage() != CounterStorage::None;
+    let has_counter = |charge: &Charge| charge.quota.storage() != CounterStorage::None;
     for index in 0..charges.len() {
         let charge = charges[index];
-        let same = charges.iter().filter(|other| other.key == charge.key && counts(other));
+        let same = charges.iter().filter(|other| other.key == charge.key && has_counter(other));
         let smallest = same.map(|other| other.quota).min_by_key(Quota::limit);
-        charges[index].quota = smallest.filter(|_| counts(&charge)).unwrap_or(charge.quota);
+        charges[index].quota = smallest.filter(|_| has_counter(&charge)).unwrap_or(charge.quota);
     }
 }
