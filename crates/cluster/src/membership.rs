@@ -2,7 +2,8 @@
 //!
 //! A new node is first a *learner*, which gets the log but has no vote.
 //!
-//! See also [seats].
+//! Nodes keep their [seats], the values of `--node-id`, when they get new numbers in Raft. A
+//! learner that becomes a voter replaces the voter on its seat, if there is one.
 //!
 //! [seats]: crate::seat_of
 

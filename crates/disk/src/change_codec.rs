@@ -2,6 +2,9 @@
 //! `docs/internals/formats/disk.md` describes them by offset. Pure.
 //!
 //! The file of operator changes uses them, and so do the log entries of a cluster.
+//!
+//! A change is its kind (2 bytes) and a *payload* with its fields. Numbers are little-endian, and a
+//! text follows its length (4 bytes). So removing the principal `ci` is `7 0`, `2 0 0 0`, `c i`.
 
 mod encode;
 
@@ -28,6 +31,6 @@ mod kind {
     pub(super) const PUT_PRINCIPAL: u16 = 6;
     pub(super) const REMOVE_PRINCIPAL: u16 = 7;
     pub(super) const BATCH: u16 = 8;
-    // The mark of a format has the kind 9.
+    // 9 is taken by `Format::mark`, which follows the changes in a snapshot and names its format.
     pub(super) const CREDITS: u16 = 10;
 }

@@ -65,6 +65,8 @@ impl Format {
     /// The last record of a snapshot of this format, with its length. Releases that do not know the
     /// format do not know its kind. For format 4 it is a batch of no changes, which that release
     /// skips. Later ones have the kind 9 and their number.
+    ///
+    /// The bytes are the length, 6 (`u32`), the kind (`u16`; 8 is a batch), and a `u32`.
     pub const fn mark(self) -> &'static [u8] {
         match self {
             Self::Three => &[],
@@ -85,9 +87,9 @@ impl Format {
         }
     }
 
-    /// Format 4 if something is new, else format 3.
-    pub const fn four_if(is_new: bool) -> Self {
-        if is_new { Self::Four } else { Self::Three }
+    /// Format 4 if the data uses something that format 3 lacks, else format 3.
+    pub const fn four_if(needs_four: bool) -> Self {
+        if needs_four { Self::Four } else { Self::Three }
     }
 
     /// The format that a stored policy in this [language](tollkeeper_policy::Policy::language)

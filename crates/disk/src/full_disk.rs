@@ -11,7 +11,7 @@ use super::legacy::format_2;
 impl DataDirectory {
     /// Opens the directory of a single node, even if the disk has no space for the lock, for a new
     /// instance, or for the upgrade from format 2. Those steps are then done before the first
-    /// write.
+    /// write. `fresh` becomes the identity of a directory that has none yet.
     ///
     /// # Errors
     /// See [`DiskError`].

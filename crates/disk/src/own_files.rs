@@ -47,6 +47,9 @@ const UNFINISHED_FILES: [&str; 8] = [
 /// The folders of a data directory.
 const FOLDERS: [&str; 2] = ["log", "history"];
 
+/// Stands for the data directory itself where the name of a folder is expected.
+const TOP_FOLDER: &str = "";
+
 /// Whether a node writes a file of this name at the top of its directory, and renames it once it is
 /// whole.
 pub(super) fn is_unfinished(name: &str) -> bool {
@@ -84,7 +87,7 @@ fn is_own(folder: &str, name: &str) -> bool {
 /// last.
 pub(super) fn own_files(data: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
-    for folder in FOLDERS.into_iter().chain([""]) {
+    for folder in FOLDERS.into_iter().chain([TOP_FOLDER]) {
         if !data.join(folder).is_dir() {
             continue;
         }

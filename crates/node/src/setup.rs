@@ -18,7 +18,7 @@ use super::open_files::OpenFiles;
 /// Operators filter the events of this file by this name.
 const LOG_TARGET: &str = "tollkeeper::node";
 
-/// The settings, the certificates that they name, and the file descriptors for their ports.
+/// The settings, the certificates that they name, the limit of open files, and the memory budget.
 pub(super) struct Setup<'c> {
     pub(super) config: &'c Config,
     pub(super) tls: Option<Arc<Tls>>,
@@ -30,7 +30,8 @@ impl<'c> Setup<'c> {
     /// Raises the limit of open files, chooses the budget of memory, and loads the certificates.
     ///
     /// # Errors
-    /// The certificates cannot be used, or no client could connect to one of the ports.
+    /// `--max-memory` is too low, the certificates cannot be used, or no client could connect to
+    /// one of the ports.
     pub(super) fn load(config: &'c Config) -> Result<Self, StartError> {
         let open_files = OpenFiles::raise(config);
         let memory = Budget::choose(config)?;
@@ -41,7 +42,8 @@ impl<'c> Setup<'c> {
         warn_if_exposed(&directory.join(KEY));
         let tls = Tls::load(directory, name_for_peers(config)).map_err(StartError::Certificates)?;
 
-        if !tls.knows_clients()
+        let has_client_ca = tls.knows_clients();
+        if !has_client_ca
             && let Some(port) = config.ports().find(|port| needs_certificates(config, port.name))
         {
             return Err(StartError::Certificates(io::Error::other(format!(

@@ -4,7 +4,9 @@
 //! forward over time that was missed, and otherwise *slews*: it approaches the majority's clocks
 //! gradually.
 //!
-//! See also the [lead], [fences] and [raw time].
+//! The other nodes learn of skips from [fences], entries that carry only the time. Another entry
+//! tells them of a new [lead]: how far windows are ahead of wall time after the clocks were set
+//! back. A variable `raw` is a [raw time], the nanoseconds of this node's monotonic clock.
 //!
 //! [lead]: tollkeeper_engine::time::Lead
 //! [fences]: crate::entry::Action::Fence

@@ -1,7 +1,8 @@
 //! What a node hears from its peers, for the batcher: forwarded [proposals], new connections, and
 //! the leader's heartbeats.
 //!
-//! See also [raw time].
+//! The arrival of a heartbeat is noted in [raw time], the nanoseconds of this node's monotonic
+//! clock.
 //!
 //! [proposals]: crate::Proposals
 //! [raw time]: crate::Clocks::raw

@@ -1,5 +1,10 @@
 //! When a majority has last confirmed the leader, by the clock that goes on while the machine is
 //! suspended. Raft knows that only by a clock that stands still then. Pure.
+//!
+//! So Raft's time is converted, with readings of both clocks from before the confirmation. For
+//! example, both read 20, a majority confirms at 25, and then the machine sleeps for 1,000. Now the
+//! clocks read 30 and 1,030. Counting forward from 20 gives 25, which is long ago. Counting back
+//! from now would give 1,025, and the leader would seem freshly confirmed.
 
 use crate::timing::tick::Moment;
 
@@ -13,8 +18,9 @@ pub(crate) struct Readings {
 /// Counts forward from readings before the confirmation. A suspend can only make that seem older.
 #[derive(Default)]
 pub(crate) struct Confirmation {
+    /// The readings from which to count forward.
     before: Option<Readings>,
-    /// They take the place of `before` once a confirmation is later.
+    /// Newer readings. They replace `before` once a confirmation has come after them.
     next: Option<Readings>,
 }
 

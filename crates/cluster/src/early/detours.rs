@@ -1,5 +1,8 @@
 //! Notices that most requests of Redis clients come through followers, and so get no early reply.
 //! Each node sees that in the log. Pure.
+//!
+//! It looks at the present span of 10 s and the one before. If 1,500 of their 2,000 requests were
+//! forwarded, it reports 75 %. A parameter `raw` is the present [raw time](crate::Clocks::raw).
 
 use tollkeeper_engine::time::SECOND;
 

@@ -1,4 +1,7 @@
 //! The bytes of an [`Amend`] in a group of commands. Pure.
+//!
+//! An amendment corrects what a counter has used. It is one byte for its kind, and one to three
+//! *words*: little-endian numbers of 8 bytes. `GiveBack(5)` is the byte 2 and the word 5.
 
 use std::num::NonZeroU32;
 
@@ -22,6 +25,7 @@ pub(super) fn encode_amendment(amend: Amend, out: &mut Vec<u8>) {
         Amend::Add(units) => (KIND_ADD, &[units]),
         Amend::GiveBack(units) => (KIND_GIVE_BACK, &[units]),
         Amend::Set(units) => (KIND_SET, &[units]),
+        // The decoder reads a first word for every kind, and ignores this one.
         Amend::AddCost => (KIND_ADD_COST, &[0]),
         Amend::Refund { units, charged_at, charged_on: None } => {
             (KIND_REFUND, &[units, charged_at.as_nanos()])
@@ -41,25 +45,25 @@ pub(super) fn encode_amendment(amend: Amend, out: &mut Vec<u8>) {
 pub(super) fn decode_amendment(bytes: &mut &[u8]) -> Result<Amend, Malformed> {
     let kind = borrow(bytes, 1)?.get_u8();
     let mut word = || borrow(bytes, 8).map(|mut word| word.get_u64_le());
-    let first = word()?;
+    let first_word = word()?;
 
     Ok(match kind {
-        KIND_ADD => Amend::Add(first),
-        KIND_GIVE_BACK => Amend::GiveBack(first),
-        KIND_SET => Amend::Set(first),
+        KIND_ADD => Amend::Add(first_word),
+        KIND_GIVE_BACK => Amend::GiveBack(first_word),
+        KIND_SET => Amend::Set(first_word),
         KIND_ADD_COST => Amend::AddCost,
-        KIND_REFUND => Amend::refund(first, Timestamp::from_nanos(word()?)),
+        KIND_REFUND => Amend::refund(first_word, Timestamp::from_nanos(word()?)),
         KIND_LATE => Amend::Late(WindowTime {
-            aligned: UtcTime::from_nanos(first),
+            aligned: UtcTime::from_nanos(first_word),
             calendar: UtcTime::from_nanos(word()?),
         }),
         KIND_DATED_REFUND => {
             let charged_at = Timestamp::from_nanos(word()?);
-            let second = word()?;
-            let charged_on = u32::try_from(second).ok().and_then(NonZeroU32::new);
+            let charged_second = word()?;
+            let charged_on = u32::try_from(charged_second).ok().and_then(NonZeroU32::new);
             let charged_on =
-                charged_on.ok_or_else(|| malformed("the second of a refund", second))?;
-            Amend::Refund { units: first, charged_at, charged_on: Some(charged_on) }
+                charged_on.ok_or_else(|| malformed("the second of a refund", charged_second))?;
+            Amend::Refund { units: first_word, charged_at, charged_on: Some(charged_on) }
         }
         other => return Err(malformed("the kind of an amendment", other)),
     })

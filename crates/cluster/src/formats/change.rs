@@ -1,5 +1,9 @@
 //! The bytes of a *change*: an operator's command in the log. Pure.
 //! `docs/internals/formats/cluster.md` has the layout.
+//!
+//! A policy comes with its [step](PolicyStep) and the version of the policy language that it needs.
+//! Up to language 7, both are packed into the first byte (`legacy`). Later languages take three
+//! bytes: `4, 1, 8` means to enforce a policy of language 8.
 
 mod legacy;
 
@@ -86,6 +90,8 @@ impl<'a> PolicyChange<'a> {
         match *bytes {
             [] => Err(UnreadableChange::Empty),
             [NUMBERED_POLICY, step, language, ref files @ ..] => {
+                // Older releases refuse this form, so this one must not apply it for a language
+                // that they know.
                 if language <= legacy::LAST_LANGUAGE {
                     return Err(UnreadableChange::UnknownKind(NUMBERED_POLICY));
                 }

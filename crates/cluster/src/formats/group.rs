@@ -2,6 +2,9 @@
 //!
 //! A group has a header, its [templates](super::template), and a record for each command or run of
 //! equal checks. A record begins with its *op*, the byte that gives the kind of the command.
+//!
+//! For example, 100 equal checks in a row, each with one charge and no request id, take 70 bytes:
+//! the header (8), one template (32), and one record (4) with the count 100 and its charge (26).
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
@@ -22,13 +25,18 @@ use crate::formats::malformed::{Malformed, borrow, malformed};
 use crate::formats::template::{TEMPLATE_BYTES, decode_template, template_of};
 use crate::formats::versions::mark_of;
 
-/// The body of a group begins with the numbers of its records and templates, and the mark of its
-/// rules.
+/// A group begins with the number of its records (4 bytes), the number of its templates (2), and
+/// the [mark](mark_of) that says which rules a node must know to apply it (2).
 const BODY_HEADER_BYTES: usize = 8;
+const TEMPLATE_COUNT_AT: usize = 4;
+const MARK_BYTES: usize = 2;
 
-/// A record begins with its op, its number of charges, and its count.
+/// A record begins with its op (1 byte), its number of charges (1), and its *count* (2): how many
+/// equal commands it stands for.
 const RECORD_HEADER_BYTES: usize = 4;
+const COUNT_AT: usize = 2;
 
+/// A charge has its key (16 bytes), its cost (8), and the index of its template (2).
 pub(crate) const CHARGE_BYTES: usize = 26;
 
 /// The id of a request in a session: the session and the sequence number.
@@ -81,36 +89,42 @@ pub fn encode_group(group: &Group, out: &mut BytesMut) {
         }
 
         // A check that differs from the record before it only in the count raises that count.
-        let folds = matches!(command, Command::Check { id: None, .. });
+        let is_check_without_id = matches!(command, Command::Check { id: None, .. });
         match last {
             Some((from, count))
-                if folds
+                if is_check_without_id
                     && count < u16::MAX
-                    && body[from + RECORD_HEADER_BYTES..begin]
-                        == body[begin + RECORD_HEADER_BYTES..]
-                    && body[from..from + 2] == body[begin..begin + 2] =>
+                    && is_same_but_for_count(&body[from..begin], &body[begin..]) =>
             {
                 let count = count + 1;
-                body[from + 2..from + 4].copy_from_slice(&count.to_le_bytes());
+                body[from + COUNT_AT..from + RECORD_HEADER_BYTES]
+                    .copy_from_slice(&count.to_le_bytes());
                 body.truncate(begin);
                 last = Some((from, count));
             }
             _ => {
                 records += 1;
-                last = folds.then_some((begin, 1));
+                last = is_check_without_id.then_some((begin, 1));
             }
         }
     }
 
     out.reserve(BODY_HEADER_BYTES + templates.len() * TEMPLATE_BYTES + body.len());
     out.put_u32_le(records);
-    // A group with more templates is too long to be proposed.
+    // A group with more than 65,535 templates is too long to be proposed.
     out.put_u16_le(templates.len() as u16);
     out.put_u16_le(mark_of(group).into());
     for template in &templates {
         out.put_slice(template);
     }
     out.put_slice(&body);
+}
+
+/// Whether two encoded records have the same bytes, apart from their counts.
+#[inline(always)]
+fn is_same_but_for_count(earlier: &[u8], later: &[u8]) -> bool {
+    earlier[RECORD_HEADER_BYTES..] == later[RECORD_HEADER_BYTES..]
+        && earlier[..COUNT_AT] == later[..COUNT_AT]
 }
 
 /// Appends a record: op, number of charges, count, request id, the fields of the op, the charges.
@@ -212,7 +226,9 @@ fn decode_id(op: u8, bytes: &mut &[u8]) -> Result<Option<RequestId>, Malformed> 
 /// The number of templates in an encoded group, or 0 if the group is too short to say.
 #[inline]
 fn template_count(group: &[u8]) -> usize {
-    group.get(4..6).map_or(0, |mut count| usize::from(count.get_u16_le()))
+    group
+        .get(TEMPLATE_COUNT_AT..TEMPLATE_COUNT_AT + 2)
+        .map_or(0, |mut count| usize::from(count.get_u16_le()))
 }
 
 /// Whether an encoded group comes from a shareholder. The leader refuses none of its commands.
@@ -253,6 +269,7 @@ pub fn decode_group(bytes: Bytes, group: &mut Group) -> Result<(), Malformed> {
     for _ in 0..records {
         match *bytes {
             // Every node decodes every check, and nearly all are single ones without an id.
+            // `1, 0` is the count 1.
             [OP_CHECK, charges, 1, 0, ref rest @ ..]
                 if usize::from(charges) <= CHARGES_MAX && group.commands.len() < COMMANDS_MAX =>
             {
@@ -276,10 +293,10 @@ fn decode_command(
     templates: &[Charge],
     group: &mut Group,
 ) -> Result<(), Malformed> {
-    let mut front = borrow(bytes, RECORD_HEADER_BYTES)?;
-    let op = front.get_u8();
-    let charges = front.get_u8();
-    let count = front.get_u16_le();
+    let mut header = borrow(bytes, RECORD_HEADER_BYTES)?;
+    let op = header.get_u8();
+    let charges = header.get_u8();
+    let count = header.get_u16_le();
     let id = decode_id(op, bytes)?;
     if usize::from(charges) > CHARGES_MAX {
         return Err(malformed("the number of charges", charges));
@@ -414,7 +431,7 @@ fn decode_permit(bytes: &mut &[u8]) -> Result<PermitId, Malformed> {
 pub(super) fn skip_checks(mut body: &[u8]) -> Option<()> {
     let records = body.try_get_u32_le().ok()?;
     let templates = body.try_get_u16_le().ok()?;
-    body = body.get(2 + usize::from(templates) * TEMPLATE_BYTES..)?;
+    body = body.get(MARK_BYTES + usize::from(templates) * TEMPLATE_BYTES..)?;
 
     for _ in 0..records {
         let &[op, charges] = body.first_chunk()?;

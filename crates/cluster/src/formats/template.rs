@@ -1,5 +1,13 @@
 //! A *template* is a [`Charge`] without its key and cost. Many charges of a group have the same
 //! one, so the group stores it once. Pure.
+//!
+//! | offset | bytes | |
+//! | --- | --- | --- |
+//! | 0 | 1 | the code for the kind of the [`Quota`] |
+//! | 1 | 1 | flags: the [`Effect`], and the variant of [`ChargeOn`] |
+//! | 2 | 2 | the id of the limit |
+//! | 4 | 4 | the fields of a [`Link`], or else the longest delay in milliseconds |
+//! | 8 | 24 | the three numbers of the quota |
 
 use bytes::Buf;
 use tollkeeper_engine::chain::LINKS_MAX;
@@ -60,8 +68,8 @@ pub(super) fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> 
     let code = template.get_u8();
     let flags = template.get_u8();
     let limit = LimitId(template.get_u16_le());
-    let detail = template.get_u32_le();
-    let [chain, rank, sharing, _] = detail.to_le_bytes();
+    let link_or_delay = template.get_u32_le();
+    let [chain, rank, sharing, _] = link_or_delay.to_le_bytes();
     let words = [template.get_u64_le(), template.get_u64_le(), template.get_u64_le()];
 
     let quota = Quota::from_words(code, words);
@@ -72,7 +80,7 @@ pub(super) fn decode_template(mut template: &[u8]) -> Result<Charge, Malformed> 
         ON_ALWAYS => ChargeOn::Always,
         ON_REPORT => ChargeOn::Report,
         ON_PAST_USE => ChargeOn::PastUse,
-        ON_TURN => ChargeOn::Turn(MaxDelay::of(Nanos::from_millis(detail.into()))),
+        ON_TURN => ChargeOn::Turn(MaxDelay::of(Nanos::from_millis(link_or_delay.into()))),
         ON_CLEAR => ChargeOn::Clear,
         ON_LINK
             if rank < LINKS_MAX

@@ -93,6 +93,13 @@ pub const MEMBERSHIP_BYTES_MAX: usize = 64 << 10;
 /// The longest encoded [`SnapshotMeta`](crate::types::SnapshotMeta).
 pub const SNAPSHOT_META_BYTES_MAX: usize = MEMBERSHIP_BYTES_MAX + 128;
 
+// Offsets in the header of a frame.
+const LENGTH_AT: usize = 0;
+const VERSION_AT: usize = 4;
+const KIND_AT: usize = 5;
+const PADDING_AT: usize = 6;
+const CHECKSUM_AT: usize = 8;
+
 /// Defines [`FrameKind`] from a table with the name, the code and the longest body of each kind.
 macro_rules! kinds {
     ($($name:ident = $code:literal, $max:expr;)*) => {
@@ -176,11 +183,11 @@ pub(crate) fn put_frame(
 
     let frame = &mut out[start..];
     // All maxima are far below 4 GiB.
-    frame[..4].copy_from_slice(&(length as u32).to_le_bytes());
-    frame[4] = VERSION;
-    frame[5] = kind as u8;
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&frame[..8]), &frame[HEADER_BYTES..]);
-    frame[8..12].copy_from_slice(&crc.to_le_bytes());
+    frame[LENGTH_AT..VERSION_AT].copy_from_slice(&(length as u32).to_le_bytes());
+    frame[VERSION_AT] = VERSION;
+    frame[KIND_AT] = kind as u8;
+    let crc = crc32c::crc32c_append(crc32c::crc32c(&frame[..CHECKSUM_AT]), &frame[HEADER_BYTES..]);
+    frame[CHECKSUM_AT..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     Ok(())
 }
 
@@ -192,17 +199,17 @@ pub(crate) fn take_frame(
     expected: &[FrameKind],
 ) -> Result<Option<Frame>, WireError> {
     let Some(header) = buffer.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-    let word = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|byte| header[at + byte]));
-    if header[4] != VERSION {
-        return Err(WireError::Version(header[4]));
+    let u32_at = |at: usize| u32::from_le_bytes([0, 1, 2, 3].map(|byte| header[at + byte]));
+    if header[VERSION_AT] != VERSION {
+        return Err(WireError::Version(header[VERSION_AT]));
     }
-    let is_padding_zero = header[6] == 0 && header[7] == 0;
-    let kind = match FrameKind::from_code(header[5]) {
+    let is_padding_zero = header[PADDING_AT] == 0 && header[PADDING_AT + 1] == 0;
+    let kind = match FrameKind::from_code(header[KIND_AT]) {
         Some(kind) if expected.contains(&kind) && is_padding_zero => kind,
-        _ => return Err(WireError::Kind(header[5])),
+        _ => return Err(WireError::Kind(header[KIND_AT])),
     };
 
-    let length = word(0) as usize;
+    let length = u32_at(LENGTH_AT) as usize;
     let max = kind.body_bytes_max();
     if length > max {
         return Err(WireError::Length { what: name(kind), found: length, max });
@@ -214,8 +221,8 @@ pub(crate) fn take_frame(
         return Ok(None);
     }
 
-    let checksum = word(8);
-    let header_crc = crc32c::crc32c(&header[..8]);
+    let checksum = u32_at(CHECKSUM_AT);
+    let header_crc = crc32c::crc32c(&header[..CHECKSUM_AT]);
     let mut body = buffer.split_to(frame_bytes).freeze();
     body.advance(HEADER_BYTES);
     if crc32c::crc32c_append(header_crc, &body) != checksum {

@@ -78,10 +78,10 @@ impl ClusterNode {
         let logs = metrics.replication.iter().flatten();
         let others = logs.filter(|(node, _)| **node != metrics.id && self.is_voter(**node));
         let best = others.max_by_key(|(node, matched)| {
-            (
-                statuses.get(node).map(|status| status.can_lead),
-                matched.as_ref().map(|log_id| log_id.index),
-            )
+            // A node without a status has `None`, which ranks lowest.
+            let can_lead = statuses.get(node).map(|status| status.can_lead);
+            let last_index = matched.as_ref().map(|log_id| log_id.index);
+            (can_lead, last_index)
         });
         best.map(|(node, _)| *node)
     }

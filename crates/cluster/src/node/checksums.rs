@@ -1,4 +1,7 @@
 //! When the nodes hash their tables. [`super::monitor`] compares the hashes.
+//!
+//! A larger state is hashed less often: every 30 rounds of status requests below a million keys,
+//! every 90 with two million, and every 600 from 19 million on.
 
 use tollkeeper_engine::state::State;
 
@@ -8,9 +11,9 @@ use super::ClusterNode;
 pub(super) const ROUNDS_PER_CHECKSUM: u64 = 30;
 
 /// For each so many keys of the state, the leader leaves out one hash, but at most 19 in a row.
-const KEYS_PER_PAUSE: u64 = 1_000_000;
+const KEYS_PER_SKIPPED_HASH: u64 = 1_000_000;
 
-const PAUSES_MAX: u64 = 19;
+const SKIPPED_HASHES_MAX: u64 = 19;
 
 /// So many bytes of totals take about as long to hash as one key.
 const TOTALS_BYTES_PER_KEY: u64 = 256;
@@ -46,5 +49,5 @@ impl ClusterNode {
 /// After how many rounds a state of this size is hashed.
 pub(super) fn rounds_per_checksum(state: &State) -> u64 {
     let keys = state.size() + state.totals().bytes() / TOTALS_BYTES_PER_KEY;
-    ROUNDS_PER_CHECKSUM * (1 + PAUSES_MAX.min(keys / KEYS_PER_PAUSE))
+    ROUNDS_PER_CHECKSUM * (1 + SKIPPED_HASHES_MAX.min(keys / KEYS_PER_SKIPPED_HASH))
 }

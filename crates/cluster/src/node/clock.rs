@@ -2,7 +2,9 @@
 //!
 //! A *correction* says which wall time the clocks of a majority show.
 //!
-//! See also the [lead].
+//! For example, the machines' clocks were an hour fast and are set back. Windows cannot go back
+//! with them, so they are now an hour ahead: that is the [lead]. An operator ends it with
+//! [`ClusterNode::repair_clock`].
 //!
 //! [lead]: tollkeeper_engine::time::Lead
 

@@ -52,6 +52,7 @@ pub(super) async fn keep_files_whole(node: Weak<ClusterNode>, home: SharedHome) 
             }
             let took = Duration::from_nanos(node.clocks.raw().saturating_sub(found_at));
             pause = PAUSE_MIN.max(took * PAUSE_FACTOR);
+            // If damage was found, `damages` has changed, and the next iteration mends it.
             continue;
         }
 

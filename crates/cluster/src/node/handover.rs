@@ -28,8 +28,8 @@ pub(super) struct Handover {
 impl Handover {
     /// Notes that the log has been full for this long, and hands over if waiting is no use.
     pub(super) fn note_full(&mut self, node: &Arc<ClusterNode>, full_for: Duration) {
-        let has_failed = matches!(*node.vitals.files.own_snapshot.borrow(), Some(Err(_)));
-        let wait_max = if has_failed || node.log.lacks_disk() {
+        let has_snapshot_failed = matches!(*node.vitals.files.own_snapshot.borrow(), Some(Err(_)));
+        let wait_max = if has_snapshot_failed || node.log.lacks_disk() {
             PURGE_TIME
         } else {
             // The log is at its budget, and a snapshot is about to let it shrink.

@@ -146,7 +146,7 @@ where
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<Option<StreamAppendResult<TypeConfig>>>> {
         loop {
-            let was_full = self.fill(cx)?;
+            let was_buffer_full = self.send_requests(cx)?;
             let DialState::Up(connection) = &mut self.dialer.state else {
                 return Poll::Ready(Err(closed_by_peer()));
             };
@@ -162,12 +162,12 @@ where
                 Poll::Ready(Some(frame)) if frame.kind == FrameKind::AppendAnswer => {
                     let (sequence, result) = wire::read_append_answer(&frame.body)?;
                     if sequence.session == self.dialer.session {
-                        return Poll::Ready(self.answered(sequence, result).map(Some));
+                        return Poll::Ready(self.take_answer(sequence, result).map(Some));
                     }
                 }
                 Poll::Ready(Some(_)) => {}
                 // Everything is written, so the buffer can take more.
-                Poll::Pending if was_full && connection.is_flushed() => {}
+                Poll::Pending if was_buffer_full && connection.is_flushed() => {}
                 Poll::Pending => {
                     if !self.in_flight.is_empty() && self.deadline.as_mut().poll(cx).is_ready() {
                         return Poll::Ready(Err(net::timed_out(self.time_max)));
@@ -181,7 +181,7 @@ where
 
     /// Sends as many requests as may be in flight. Returns whether it stopped because the
     /// connection's buffer was full.
-    fn fill(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
+    fn send_requests(&mut self, cx: &mut Context<'_>) -> io::Result<bool> {
         loop {
             let DialState::Up(connection) = &mut self.dialer.state else {
                 return Err(closed_by_peer());
@@ -245,15 +245,15 @@ where
 
     /// Takes an answer. It must belong to the oldest request and name an entry of that request,
     /// because openraft relies on it.
-    fn answered(
+    fn take_answer(
         &mut self,
         sequence: Sequence,
         result: StreamAppendResult<TypeConfig>,
     ) -> io::Result<StreamAppendResult<TypeConfig>> {
         debug_assert!(self.in_flight.len() <= IN_FLIGHT_MAX, "requests in flight are bounded");
 
-        let first = self.next - self.in_flight.len() as u64;
-        let Some(append) = self.in_flight.pop_front().filter(|_| sequence.number == first) else {
+        let oldest = self.next - self.in_flight.len() as u64;
+        let Some(append) = self.in_flight.pop_front().filter(|_| sequence.number == oldest) else {
             return Err(invalid_answer("the peer answered a request that was not sent"));
         };
         self.in_flight_bytes -= append.bytes;

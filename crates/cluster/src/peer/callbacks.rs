@@ -2,7 +2,8 @@
 //! the peer to connect instead. It sends that request over the [link] that the peer keeps to it. So
 //! any two nodes can work together if one of them can connect to the other.
 //!
-//! See also [purposes].
+//! Two nodes have separate connections for separate [purposes], such as heartbeats and snapshots.
+//! Each request names the purpose of the connection that is wanted.
 //!
 //! [link]: crate::peer::link
 //! [purposes]: crate::peer

@@ -5,7 +5,8 @@
 //! say `dialed` and `accepted` for these roles, even if the serving node has connected
 //! (`callbacks.rs`).
 //!
-//! See also [runs].
+//! Each start of a node begins another of its [runs]. A connection knows which run is at the other
+//! end, if that has introduced itself.
 //!
 //! [frames]: crate::wire
 //! [runs]: crate::peer::runs

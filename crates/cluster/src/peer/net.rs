@@ -3,7 +3,8 @@
 //!
 //! A *plain* connection has no TLS.
 //!
-//! See also [seats].
+//! Certificates name [seats], the values of `--node-id`. So a certificate stays valid when its node
+//! gets a new number in Raft.
 //!
 //! [seats]: crate::seat_of
 

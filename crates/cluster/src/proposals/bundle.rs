@@ -23,8 +23,8 @@ const JOINING_PARTS_MAX: usize = 64;
 /// All waits of a bundle count from its first caller, so none joins later than this.
 const JOINING_NANOS_MAX: u64 = 5_000_000;
 
-/// What the callers of a bundle have in common. So none is skipped for another one's policy or
-/// rules.
+/// What all callers of a bundle must have in common. Otherwise one caller's checks could be skipped
+/// because of the policy version or the rules that another caller needs.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct BundleKind {
     pub(super) policy: u64,

@@ -3,7 +3,7 @@
 //! Their callers have had an answer, and a bill depends on what the log makes of them. They are not
 //! forwarded again. Each ends when this node applies it, or knows that it never will.
 //!
-//! See also [raw time].
+//! Waits are measured in [raw time], the nanoseconds of this node's monotonic clock.
 //!
 //! [raw time]: crate::Clocks::raw
 

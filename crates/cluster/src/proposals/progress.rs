@@ -3,7 +3,7 @@
 //! Frontends learn from it whether a request should wait for the log at all. `proposals.rs` writes
 //! it. The node has *caught up* once it has applied a proposal that it made since its start.
 //!
-//! See also [raw time].
+//! Waits are measured in [raw time], the nanoseconds of this node's monotonic clock.
 //!
 //! [raw time]: crate::Clocks::raw
 
@@ -39,7 +39,9 @@ impl Progress {
         self.has_caught_up.load(Ordering::Acquire)
     }
 
-    /// A new proposal is expected to take at least as long as the longest wait so far.
+    /// A new proposal is expected to take at least as long as the longest wait so far. For example,
+    /// if one has waited for 80 ms, the log is late for a request that wants its answer `within` 50
+    /// ms. `raw` reads the clock, and is called only if something waits.
     #[inline]
     pub(crate) fn log_health(
         &self,

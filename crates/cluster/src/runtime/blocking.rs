@@ -1,6 +1,6 @@
 //! Runs work that may block, such as disk access, outside the event loop.
 //!
-//! See also [repeatable threads].
+//! Only [repeatable threads], which must behave the same for the same seed, do the work in place.
 //!
 //! [repeatable threads]: crate::runtime::make_repeatable
 

@@ -11,9 +11,10 @@ use crate::runtime::blocking::{at_low_priority, start_blocking};
 
 /// A hash that another thread takes, or has taken.
 pub(crate) struct Hashing {
-    /// Relaxed: it is read by itself.
+    /// Cleared to make the other thread give up. No other data depends on it, so relaxed ordering
+    /// is enough.
     is_wanted: Arc<AtomicBool>,
-    /// It is closed once the table is free.
+    /// Nothing is sent here. The other thread drops the sender once it no longer needs the table.
     uses_table: oneshot::Receiver<()>,
 }
 
@@ -24,11 +25,11 @@ impl Hashing {
         note: impl FnOnce(Option<u64>) + Send + 'static,
     ) -> Self {
         let is_wanted = Arc::new(AtomicBool::new(true));
-        let (user, uses_table) = oneshot::channel();
+        let (table_in_use, uses_table) = oneshot::channel();
         let hashing = Self { is_wanted: Arc::clone(&is_wanted), uses_table };
         let goes_on = move || {
             std::thread::yield_now();
-            is_wanted.load(Ordering::Relaxed) && !user.is_closed()
+            is_wanted.load(Ordering::Relaxed) && !table_in_use.is_closed()
         };
         start_blocking(move || note(at_low_priority("hash", || hash.finish(goes_on))));
         hashing

@@ -1,4 +1,7 @@
 //! Tells this node's shareholder of applied entries, without ever blocking Raft's thread.
+//!
+//! The [`LocalShareholder`] lets this node answer from memory. If it cannot take note of an entry
+//! at once, the feed remembers that it is behind, and later waits for it on another thread.
 
 use std::io;
 use std::sync::Arc;

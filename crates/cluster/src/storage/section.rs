@@ -3,7 +3,8 @@
 //!
 //! The *meta* is what Raft knows of a snapshot: its last entry and the members.
 //!
-//! See also the [lead].
+//! The section also saves the [lead], if there is one: how far windows are ahead of wall time after
+//! the clocks were set back.
 //!
 //! [lead]: tollkeeper_engine::time::Lead
 
@@ -34,14 +35,14 @@ pub(crate) fn encode_cluster_section(
     let meta = wire::encode_snapshot_meta(meta).unwrap_or_default();
 
     let mut out = Vec::with_capacity(4 + meta.len() + records.len());
-    let mut length = meta.len() as u32;
+    let mut length_and_flags = meta.len() as u32;
     if !removed.is_empty() {
-        length |= HAS_REMOVED_NODES;
+        length_and_flags |= HAS_REMOVED_NODES;
     }
     if lead != Lead::NONE {
-        length |= HAS_LEAD;
+        length_and_flags |= HAS_LEAD;
     }
-    out.extend_from_slice(&length.to_le_bytes());
+    out.extend_from_slice(&length_and_flags.to_le_bytes());
     out.extend_from_slice(&meta);
 
     if !removed.is_empty() {
@@ -71,13 +72,13 @@ pub(crate) struct ClusterSection<'a> {
 pub(crate) fn decode_cluster_section(bytes: &[u8]) -> io::Result<ClusterSection<'_>> {
     let damaged = || io::Error::other("the snapshot's cluster section is cut off");
     let (length, rest) = bytes.split_first_chunk::<4>().ok_or_else(damaged)?;
-    let length = u32::from_le_bytes(*length);
-    let meta_length = (length & !(HAS_REMOVED_NODES | HAS_LEAD)) as usize;
+    let length_and_flags = u32::from_le_bytes(*length);
+    let meta_length = (length_and_flags & !(HAS_REMOVED_NODES | HAS_LEAD)) as usize;
     let (meta, mut records) = rest.split_at_checked(meta_length).ok_or_else(damaged)?;
     let meta = wire::decode_snapshot_meta(meta).map_err(io::Error::other)?;
 
     let mut removed = BTreeSet::new();
-    if length & HAS_REMOVED_NODES != 0 {
+    if length_and_flags & HAS_REMOVED_NODES != 0 {
         let (count, rest) = records.split_first_chunk::<4>().ok_or_else(damaged)?;
         let bytes = 8 * u64::from(u32::from_le_bytes(*count));
         let bytes = usize::try_from(bytes).map_err(|_| damaged())?;
@@ -87,7 +88,7 @@ pub(crate) fn decode_cluster_section(bytes: &[u8]) -> io::Result<ClusterSection<
     }
 
     let mut lead = Lead::NONE;
-    if length & HAS_LEAD != 0 {
+    if length_and_flags & HAS_LEAD != 0 {
         let mut number = || records.try_get_u32_le().map_err(|_| damaged());
         lead = Lead { seconds: number()?, calendar_at: number()? };
     }

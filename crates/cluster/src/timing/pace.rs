@@ -13,7 +13,7 @@
 //! For example, an entry answers 32 proposals while 4 others wait. The leader does not count on a
 //! sixteenth of the 32, so it waits until it has 4 + 30 proposals, but for at most 2 ms.
 //!
-//! See also [raw time].
+//! A parameter `raw` is the present [raw time], the nanoseconds of this node's monotonic clock.
 //!
 //! [proposals]: crate::Proposals
 //! [raw time]: crate::Clocks::raw

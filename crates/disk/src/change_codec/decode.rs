@@ -1,4 +1,7 @@
 //! Decodes operator changes, and refuses bytes that no valid change has. Pure.
+//!
+//! Each call of a [`FieldReader`] consumes bytes. So the order of the calls, also within a struct
+//! literal, is the order of the fields that `encode.rs` writes.
 
 use tollkeeper_engine::charge::CHARGES_MAX;
 use tollkeeper_engine::credits::Order;
@@ -101,7 +104,7 @@ pub(crate) fn read_change(kind: u16, payload: &[u8]) -> Result<OperatorChange, D
             value: fields.bytes()?.into(),
             account: Account {
                 account: fields.text()?.into(),
-                tier: fields.optional()?.map(String::into_boxed_str),
+                tier: fields.optional_text()?.map(String::into_boxed_str),
             },
         }),
         kind::REMOVE_IDENTITY => OperatorChange::RemoveIdentity {
@@ -161,31 +164,36 @@ impl<'a> FieldReader<'a> {
         text.map(str::to_owned).map_err(|_| DecodeChangeError::InvalidText)
     }
 
-    fn optional(&mut self) -> Result<Option<String>, DecodeChangeError> {
+    fn optional_text(&mut self) -> Result<Option<String>, DecodeChangeError> {
         if self.bool()? { self.text().map(Some) } else { Ok(None) }
     }
 
+    /// Reads the key of an override, if it has one: the name and the value of each attribute.
     fn key(&mut self) -> Result<Option<Vec<(String, String)>>, DecodeChangeError> {
         if !self.bool()? {
             return Ok(None);
         }
-        let parts = usize::from(self.u8()?);
-        if parts > KEY_ATTRIBUTES_MAX {
+        let attributes = usize::from(self.u8()?);
+        if attributes > KEY_ATTRIBUTES_MAX {
             return Err(DecodeChangeError::TooManyAttributes);
         }
-        (0..parts).map(|_| Ok((self.text()?, self.text()?))).collect::<Result<_, _>>().map(Some)
+        (0..attributes)
+            .map(|_| Ok((self.text()?, self.text()?)))
+            .collect::<Result<_, _>>()
+            .map(Some)
     }
 
     fn override_record(&mut self) -> Result<OverrideRecord, DecodeChangeError> {
         let api = self.text()?;
         let limit = self.text()?;
         let key = self.key()?;
-        let quota = self.optional()?;
-        let mode = match usize::from(self.u8()?).checked_sub(1) {
-            None => None,
-            Some(index) => Some(*Mode::ALL.get(index).ok_or(DecodeChangeError::UnknownMode)?),
+        let quota = self.optional_text()?;
+        let mode = match usize::from(self.u8()?) {
+            0 => None,
+            number => Some(*Mode::ALL.get(number - 1).ok_or(DecodeChangeError::UnknownMode)?),
         };
 
+        // The time is always written, as 0 if the override has no end.
         let has_end = self.bool()?;
         let end = UtcTime::from_nanos(self.u64()?);
         let until = has_end.then_some(end);
@@ -196,7 +204,8 @@ impl<'a> FieldReader<'a> {
         Ok(OverrideRecord { api, limit, key, quota, mode, until, set_at, who, reason, layer })
     }
 
-    /// Reads the last field of a change. Layer 0 has no byte.
+    /// Reads the [layer](OverrideRecord::layer) of an override, the last field of its change. Layer
+    /// 0 is not written, so the end of the bytes stands for it.
     fn layer(&mut self) -> Result<u8, DecodeChangeError> {
         match self.u8() {
             Ok(layer @ 1..=LAYERS_MAX) => Ok(layer),
@@ -250,6 +259,7 @@ impl<'a> FieldReader<'a> {
         let used = self.u64()?;
         let session = self.u64()?;
         let sequence = self.u64()?;
+        // Sequence number 0 stands for a request without an id.
         let id = (sequence != 0).then_some(RequestId::Numbered { session, sequence });
 
         let count = usize::from(u16::from_le_bytes(self.array()?));

@@ -1,4 +1,7 @@
-//! Encodes operator changes, one by one or as all the records that they have led to. Pure.
+//! Encodes operator changes. Pure.
+//!
+//! The log and the file of changes get them one by one. A snapshot instead needs their result, the
+//! [`OperatorRecords`]. These are written as one change for each override, identity and principal.
 
 use std::io;
 
@@ -41,8 +44,8 @@ fn put_frame(out: &mut Vec<u8>, put: impl FnOnce(&mut Vec<u8>) -> u16) {
     out[start + LENGTH_BYTES..][..KIND_BYTES].copy_from_slice(&kind.to_le_bytes());
 }
 
-/// The changes that lead to these records, each as [`put_framed`] has it. None is a batch, so that
-/// they have format 3 unless a record needs more.
+/// Encodes the changes that rebuild these records, each as [`put_framed`] writes it. It uses no
+/// batch, so the bytes need only [`Format`] 3 unless one of the records needs a later one.
 pub fn encode_records(records: OperatorRecords) -> Pieces {
     let for_format = records.clone();
     let pieces = Pieces::new(move |sink| write_records(&records, sink));
@@ -160,6 +163,7 @@ fn put_orders(out: &mut Vec<u8>, credits: &CreditOrders) {
     }
 }
 
+/// Appends the payload of a change that sets an identity, and returns the number of its kind.
 fn put_identity(
     out: &mut Vec<u8>,
     api: &str,
@@ -171,7 +175,7 @@ fn put_identity(
     put_text(out, attribute.as_bytes());
     put_text(out, hash);
     put_text(out, owner.account);
-    put_optional(out, owner.tier);
+    put_optional_text(out, owner.tier);
     kind::PUT_IDENTITY
 }
 
@@ -180,7 +184,7 @@ fn put_text(out: &mut Vec<u8>, text: &[u8]) {
     out.extend_from_slice(text);
 }
 
-fn put_optional(out: &mut Vec<u8>, text: Option<&[u8]>) {
+fn put_optional_text(out: &mut Vec<u8>, text: Option<&[u8]>) {
     out.push(text.is_some().into());
     if let Some(text) = text {
         put_text(out, text);
@@ -203,7 +207,7 @@ fn put_override(out: &mut Vec<u8>, record: &OverrideRecord) {
     put_text(out, record.api.as_bytes());
     put_text(out, record.limit.as_bytes());
     put_key(out, record.key.as_deref());
-    put_optional(out, record.quota.as_deref().map(str::as_bytes));
+    put_optional_text(out, record.quota.as_deref().map(str::as_bytes));
 
     let mode = record.mode.and_then(|mode| Mode::ALL.into_iter().position(|known| known == mode));
     // Modes count from 1, because 0 stands for none.
@@ -218,7 +222,8 @@ fn put_override(out: &mut Vec<u8>, record: &OverrideRecord) {
     put_layer(out, record.layer);
 }
 
-/// Layer 0 has no byte, so that releases without layers can read it.
+/// Appends the [layer](OverrideRecord::layer) of an override. Layer 0 is left out, so that releases
+/// without layers can read the change.
 fn put_layer(out: &mut Vec<u8>, layer: u8) {
     if layer > 0 {
         out.push(layer);

@@ -1,4 +1,8 @@
 //! Verifies and reads the [file of operator changes](super). Pure.
+//!
+//! Records are verified in order, up to the first bad one. If a later record says that the bad one
+//! was synced, the file is damaged. Otherwise a write was interrupted there, and the rest is
+//! ignored.
 
 use bytes::Bytes;
 use tollkeeper_engine::time::{Timestamp, UtcTime};
@@ -11,6 +15,9 @@ use super::{
     CHAIN_AT, ChangeRecord, ChangeStamp, HEADER_BYTES, MAGIC, OWN_CHECKSUM_AT, RECORD_HEADER_BYTES,
     RECORD_MAGIC, SYNC_MARKER, VERSION,
 };
+
+/// Offset of the instance's id in the header of the file.
+const INSTANCE_AT: usize = 16;
 
 /// Where the file of operator changes is damaged, and how.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -138,12 +145,12 @@ impl RecordHeader {
 /// Returns how many bytes are verified, and the stamp of the last record.
 fn verify(bytes: &[u8], instance: [u8; 16]) -> Result<(usize, ChangeStamp), ChangeFileDamage> {
     let damage = |offset: usize, what: String| ChangeFileDamage { offset: offset as u64, what };
-    let other_kind = "the file does not begin with `TKHAND`";
+    let wrong_magic_message = "the file does not begin with `TKHAND`";
     let (mut reader, file_checksum) =
-        verify_header::<HEADER_BYTES>(bytes, MAGIC, VERSION, other_kind)
+        verify_header::<HEADER_BYTES>(bytes, MAGIC, VERSION, wrong_magic_message)
             .map_err(|Damage { offset, what, .. }| ChangeFileDamage { offset, what })?;
     if reader.array() != instance {
-        return Err(damage(16, "the file belongs to another instance".to_owned()));
+        return Err(damage(INSTANCE_AT, "the file belongs to another instance".to_owned()));
     }
 
     let mut offset = HEADER_BYTES;
@@ -197,9 +204,9 @@ fn verify_record(
         return Err(RecordError::InvalidHeader);
     };
 
-    let raw = &bytes[offset..offset + RECORD_HEADER_BYTES];
-    let expected = crc32c::crc32c_append(chain, &raw[..CHAIN_AT]);
-    let found = u32_at(raw, CHAIN_AT);
+    let header_bytes = &bytes[offset..offset + RECORD_HEADER_BYTES];
+    let expected = crc32c::crc32c_append(chain, &header_bytes[..CHAIN_AT]);
+    let found = u32_at(header_bytes, CHAIN_AT);
     if found != expected {
         return Err(RecordError::ChainedChecksum { expected, found });
     }
@@ -225,7 +232,8 @@ fn verify_record(
     Ok(VerifiedRecord { header, next_offset: start + payload.len(), next_chain: found })
 }
 
-/// Whether a later record says that the byte at `offset` was synced.
+/// Whether a later record says that the byte at `offset` was synced. The record at `offset` is bad,
+/// so its length cannot be trusted, and later records are found by their magic bytes.
 fn was_synced(bytes: &[u8], offset: usize, file_checksum: u32) -> bool {
     let rest = bytes.get(offset + 1..).unwrap_or_default();
     let candidates = rest.windows(RECORD_MAGIC.len()).enumerate();

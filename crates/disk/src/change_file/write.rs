@@ -19,6 +19,7 @@ const UNFINISHED: &str = "changes.tmp";
 
 /// The file should be rewritten once more than this was appended, and more than it had after the
 /// last rewrite. So each byte is written about twice, however many changes there are.
+/// A file of 10 KiB is due after another 1 MiB, and one of 5 MiB after another 5 MiB.
 pub const ADDED_BYTES_MAX: u64 = 1 << 20;
 
 /// A rewrite writes to the file whenever it has collected this many bytes.
@@ -46,7 +47,7 @@ struct OpenFile {
     /// Bytes that are synced.
     synced: u64,
     /// Bytes that the file had after the rewrite.
-    rewritten: u64,
+    bytes_after_rewrite: u64,
     /// Stamp of the last record.
     last: ChangeStamp,
 }
@@ -63,7 +64,9 @@ impl ChangeFile {
 
     /// Returns the bytes of the file, and how many of them were appended since the last rewrite.
     pub fn bytes(&self) -> (u64, u64) {
-        self.open.as_ref().map_or((0, 0), |open| (open.bytes, open.bytes - open.rewritten))
+        self.open
+            .as_ref()
+            .map_or((0, 0), |open| (open.bytes, open.bytes - open.bytes_after_rewrite))
     }
 
     /// Whether so much was appended that the file should be rewritten, see [`ADDED_BYTES_MAX`].
@@ -145,7 +148,7 @@ impl ChangeFile {
         open.synced = open.bytes;
         open.put_marker();
         open.sync()?;
-        open.rewritten = open.bytes;
+        open.bytes_after_rewrite = open.bytes;
 
         self.storage.rename(UNFINISHED, FILE_NAME)?;
         self.storage.sync_names()?;
@@ -171,7 +174,7 @@ impl OpenFile {
             bytes: buffer.len() as u64,
             buffer,
             synced: 0,
-            rewritten: 0,
+            bytes_after_rewrite: 0,
             last: ChangeStamp::default(),
         }
     }

@@ -11,6 +11,10 @@ use super::{Damage, HEADER_BYTES, KEYS_VERSION_AT, VERSION};
 /// ends.
 const MAGIC: [u8; 8] = *b"TKSNAP\r\n";
 
+// Offsets in the header of a snapshot, and in that of the file of changes.
+const VERSION_AT: usize = 8;
+const FIELDS_AT: usize = 16;
+
 /// The first part of a snapshot: whose it is, and when it was taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotHeader {
@@ -80,9 +84,9 @@ impl SnapshotHeader {
     /// # Errors
     /// The header is damaged, or has another version.
     pub fn decode(bytes: &[u8]) -> Result<(Self, u32), Damage> {
-        let other_kind = "the file is not a snapshot: it does not begin with `TKSNAP`";
+        let wrong_magic_message = "the file is not a snapshot: it does not begin with `TKSNAP`";
         let (mut reader, checksum) =
-            verify_header::<HEADER_BYTES>(bytes, MAGIC, VERSION, other_kind)?;
+            verify_header::<HEADER_BYTES>(bytes, MAGIC, VERSION, wrong_magic_message)?;
         let header = Self {
             instance: reader.array(),
             seed: reader.array(),
@@ -117,19 +121,20 @@ pub(crate) fn verify_header<'a, const N: usize>(
     bytes: &'a [u8],
     magic: [u8; 8],
     version: u32,
-    other_kind: &str,
+    wrong_magic_message: &str,
 ) -> Result<(ByteReader<'a>, u32), Damage> {
     let damage = |offset, what| Err(Damage { section: None, offset, what });
     let Some(header) = bytes.first_chunk::<N>() else {
         return damage(0, format!("the file has {} bytes, but a header has {N}", bytes.len()));
     };
-    if header[..8] != magic {
-        return damage(0, other_kind.to_owned());
+    if header[..VERSION_AT] != magic {
+        return damage(0, wrong_magic_message.to_owned());
     }
 
-    let found = u32_at(header, 8);
+    let found = u32_at(header, VERSION_AT);
     if found != version {
-        return damage(8, format!("format version is {found}, but this program reads {version}"));
+        let what = format!("format version is {found}, but this program reads {version}");
+        return damage(VERSION_AT as u64, what);
     }
 
     let checksum = crc32c::crc32c(&header[..N - 4]);
@@ -137,5 +142,5 @@ pub(crate) fn verify_header<'a, const N: usize>(
     if found != checksum {
         return damage(0, checksum_mismatch(checksum, found));
     }
-    Ok((ByteReader(&header[16..]), checksum))
+    Ok((ByteReader(&header[FIELDS_AT..]), checksum))
 }

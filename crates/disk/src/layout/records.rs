@@ -3,6 +3,10 @@
 //!
 //! A counter's *detail* is the generation of a bucket's quota, or the number of a window's length
 //! (`table/snapshot.rs` of the engine).
+//!
+//! Each [`CounterState`] has a record of its own: a *narrow* counter has one number, a *cell* has
+//! four, a *ring* has the counts of a sliding window, and a *stake* is a permit's part in one
+//! limit.
 
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::kinds::{Ring, SUB_WINDOWS};
@@ -52,8 +56,9 @@ pub(crate) fn section_of(counter: &Counter<'_>) -> SectionKind {
 pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
     let [high, low] = counter.key.words();
     let limit = counter.limit.0.to_le_bytes();
-    // A node of format 3 ignores the byte before the detail, and refuses a detail above 24 bits.
-    let detail = counter.detail & 0xff_ffff;
+    // Narrow counters and cells store the detail in two fields: 0x0100_0002 is the byte 1 and then
+    // the `u32` 2. A node of format 3 ignores that byte, and refuses a `u32` above 24 bits.
+    let detail_low = counter.detail & 0xff_ffff;
     let detail_high = (counter.detail >> 24) as u8;
 
     match counter.state {
@@ -65,7 +70,7 @@ pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
             record[24..26].copy_from_slice(&limit);
             record[26] = counter.kind as u8;
             record[27] = detail_high;
-            record[28..].copy_from_slice(&detail.to_le_bytes());
+            record[28..].copy_from_slice(&detail_low.to_le_bytes());
             out.extend_from_slice(&record);
         }
         CounterState::Cell(words) => {
@@ -73,9 +78,10 @@ pub(crate) fn put_counter(out: &mut Vec<u8>, counter: &Counter<'_>) {
             put_u64s(out, &words);
             out.extend_from_slice(&limit);
             out.extend_from_slice(&[counter.kind as u8, detail_high]);
-            out.extend_from_slice(&detail.to_le_bytes());
+            out.extend_from_slice(&detail_low.to_le_bytes());
         }
         CounterState::Ring(ring) => {
+            // Every count gets as many bytes as the highest one needs.
             let highest = ring.counts.iter().copied().max().unwrap_or_default();
             let width: usize = match highest {
                 0..=0xffff => 2,
@@ -146,6 +152,7 @@ impl ByteReader<'_> {
         limit_kind(self.u8()).ok_or(CounterError::UnknownLimitKind)
     }
 
+    /// Joins the two fields into which [`put_counter`] splits a detail.
     fn detail(&mut self) -> u32 {
         u32::from(self.u8()) << 24 | self.u32()
     }
@@ -166,6 +173,7 @@ impl ByteReader<'_> {
         Ok(Counter { key, kind, limit, detail: self.detail(), state: CounterState::Cell(cell) })
     }
 
+    /// Overwrites `ring` with the next sliding window, and returns a counter that borrows it.
     pub(super) fn ring<'r>(&mut self, ring: &'r mut Ring) -> Result<Counter<'r>, CounterError> {
         if self.0.len() < RING_HEAD_BYTES {
             return Err(CounterError::RingCutOff);
@@ -236,6 +244,7 @@ impl ByteReader<'_> {
         Some(core::str::from_utf8(text).ok()?.to_owned())
     }
 
+    /// Reads a session without its permits and payers, which have sections of their own.
     pub(super) fn session(&mut self) -> SavedSession {
         let name = self.u64();
         let highest = self.u64();

@@ -25,6 +25,10 @@ use super::{
 
 const SECTION_MAGIC: [u8; 4] = *b"SECT";
 
+// Offsets in the header of a section.
+const KIND_AT: usize = SECTION_MAGIC.len();
+const CHAIN_AT: usize = SECTION_HEADER_BYTES - size_of::<u32>();
+
 /// A section whose header is verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Section {
@@ -196,26 +200,27 @@ fn read_section(
             "the file ends before the section".to_owned(),
         ));
     };
-    let expected = crc32c::crc32c_append(*chain, &header[..SECTION_HEADER_BYTES - 4]);
-    let found = u32_at(header, SECTION_HEADER_BYTES - 4);
+    let expected = crc32c::crc32c_append(*chain, &header[..CHAIN_AT]);
+    let found = u32_at(header, CHAIN_AT);
     if expected != found {
         let what = format!("the header's {}", checksum_mismatch(expected, found));
         return Err(unreadable_header(number, offset, what));
     }
     *chain = found;
 
-    let mut reader = ByteReader(&header[4..]);
+    let mut reader = ByteReader(&header[KIND_AT..]);
     let kind = reader.u16();
     let before_image = reader.u16();
     let Some(kind) = SectionKind::ALL.into_iter().find(|known| *known as u16 == kind) else {
-        return Err(unreadable_header(number, offset + 4, format!("kind {kind} is unknown")));
+        let what = format!("kind {kind} is unknown");
+        return Err(unreadable_header(number, offset + KIND_AT, what));
     };
 
     let damage = |what| Damage { section: Some((number, kind)), offset: offset as u64, what };
     let found_number = reader.u32();
     let records = reader.u32();
     let length = reader.u64();
-    if header[..4] != SECTION_MAGIC || found_number != number || before_image > 1 {
+    if header[..KIND_AT] != SECTION_MAGIC || found_number != number || before_image > 1 {
         let what = "the header has a wrong magic, number or before-image field";
         return Err(damage(what.to_owned()));
     }
@@ -238,14 +243,16 @@ fn unreadable_header(number: u32, offset: usize, what: String) -> Damage {
     Damage { section: None, offset: offset as u64, what: format!("section {number}: {what}") }
 }
 
-fn read_totals(payload: &[u8], stored: u64) -> Totals {
+/// Reads the payload of the last section. It lacks the number of Redis keys, so the caller passes
+/// what it has counted in the headers.
+fn read_totals(payload: &[u8], redis_keys: u64) -> Totals {
     let mut reader = ByteReader(payload);
     Totals {
         narrow: reader.u64(),
         cells: reader.u64(),
         rings: reader.u64(),
         stakes: reader.u64(),
-        stored,
+        stored: redis_keys,
         sessions: reader.u64(),
         before_images: reader.u64(),
         sections: reader.u64(),
@@ -274,7 +281,7 @@ impl Section {
         Err(Damage { section: Some((self.number, kind)), offset, what })
     }
 
-    /// The payload, with records of today's length.
+    /// The payload. The shorter records of format 2 are widened to the current length.
     pub(crate) fn payload_of<'a>(&self, bytes: &'a [u8]) -> Cow<'a, [u8]> {
         let payload = &bytes[self.payload.clone()];
         widen(self.kind, self.records, payload).map_or(payload.into(), Cow::from)

@@ -1,6 +1,7 @@
 //! The files of a log's directory: lists them, reads them, and creates segments.
 //!
-//! See also the [mark].
+//! The [mark] is a file beside the segments. It names the last segment and a synced record, so that
+//! their loss is noticed.
 //!
 //! [mark]: crate::log::layout::Mark
 

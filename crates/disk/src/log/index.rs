@@ -5,7 +5,7 @@
 //! frees for other entries. A *point* of the sparse index maps an entry's index to the location of
 //! its record.
 //!
-//! See also [purges].
+//! Entries also leave at the front, when the node [purges] the oldest ones, which a snapshot has.
 //!
 //! [Records]: crate::log::record::Record
 //! [purges]: crate::log::state

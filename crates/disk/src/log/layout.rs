@@ -164,6 +164,10 @@ const HAS_LAST: u32 = 1 << 2;
 const HAS_PURGED: u32 = 1 << 3;
 const HAS_COMMITTED: u32 = 1 << 4;
 
+// The header of a record ends with the chain, and then its own checksum.
+const CHAIN_AT: usize = RECORD_HEADER_BYTES - 8;
+const OWN_CHECKSUM_AT: usize = RECORD_HEADER_BYTES - 4;
+
 /// A position in the order in which files have its fields.
 fn numbers_of(position: &Position) -> [u64; 3] {
     [position.term, position.node, position.index]
@@ -230,15 +234,15 @@ impl RecordHeader {
     /// segment header.
     pub(super) fn decode(bytes: &[u8], header_checksum: u32) -> Option<Self> {
         let bytes = bytes.first_chunk::<RECORD_HEADER_BYTES>()?;
-        let expected = crc32c::crc32c_append(header_checksum, &bytes[..RECORD_HEADER_BYTES - 4]);
-        (u32_at(bytes, RECORD_HEADER_BYTES - 4) == expected).then(|| Self {
+        let expected = crc32c::crc32c_append(header_checksum, &bytes[..OWN_CHECKSUM_AT]);
+        (u32_at(bytes, OWN_CHECKSUM_AT) == expected).then(|| Self {
             payload_bytes: u32_at(bytes, 0) as usize,
             kind: bytes[4],
             detail: bytes[5],
             number: u64_at(bytes, 8),
             last_synced: u64_at(bytes, 16),
             numbers: [u64_at(bytes, 24), u64_at(bytes, 32), u64_at(bytes, 40)],
-            chain: u32_at(bytes, 48),
+            chain: u32_at(bytes, CHAIN_AT),
         })
     }
 
@@ -250,7 +254,7 @@ impl RecordHeader {
     /// Whether the record is intact and follows the record with the chained checksum `chain`.
     /// `record` is the whole record, with this header.
     pub(super) fn is_chained(&self, record: &[u8], chain: u32) -> bool {
-        let chain = crc32c::crc32c_append(chain, &record[..RECORD_HEADER_BYTES - 8]);
+        let chain = crc32c::crc32c_append(chain, &record[..CHAIN_AT]);
         crc32c::crc32c_append(chain, &record[RECORD_HEADER_BYTES..]) == self.chain
     }
 

@@ -1,7 +1,8 @@
 //! Reads entries of an open log. The recent ones are in memory; older ones are read from the
 //! segments and verified again.
 //!
-//! A scan begins at an [`IndexPoint`].
+//! Only some entries have an [`IndexPoint`], which says where they are. With points at the entries
+//! 100 and 180, reading entry 150 scans the segment from entry 100 on.
 
 use std::io;
 use std::ops::Range;
@@ -68,17 +69,17 @@ pub(super) fn read_entries(
             return Ok(batch.entries);
         }
 
-        let located = state.index.find(next).and_then(|(point, next_point)| {
+        let located = state.index.find(next).and_then(|(point, next_point_index)| {
             let segment = state.segments.get(&point.location.segment)?;
-            Some((point, next_point, Arc::clone(segment)))
+            Some((point, next_point_index, Arc::clone(segment)))
         });
         drop(state);
 
-        let Some((point, next_point, segment)) = located else {
+        let Some((point, next_point_index, segment)) = located else {
             let what = format!("entry {next} is in no segment; this is a bug in tollkeeper");
             return Err(io::Error::other(what));
         };
-        let until = next_point.min(end).min(first_in_memory);
+        let until = next_point_index.min(end).min(first_in_memory);
         if !read_from_segment(&segment, path, point, next..until, &mut batch)? {
             return Ok(batch.entries);
         }
@@ -89,8 +90,8 @@ pub(super) fn read_entries(
 /// See [`super::Log::verify_from`].
 pub(super) fn verify_from(shared: &SharedLog, path: &str, index: u64) -> io::Result<Option<u64>> {
     let state = shared.lock();
-    let Some((point, next_point)) = state.index.find(index) else { return Ok(None) };
-    let until = next_point.min(state.index.end());
+    let Some((point, next_point_index)) = state.index.find(index) else { return Ok(None) };
+    let until = next_point_index.min(state.index.end());
     let segment = state.segments.get(&point.location.segment).map(Arc::clone);
     drop(state);
 

@@ -1,7 +1,8 @@
 //! Reads a log that no node is using, for inspection and replay. It changes nothing, and repairs
 //! nothing that the next start would repair.
 //!
-//! See also [purges].
+//! The log may not begin with the cluster's first entry, because a node [purges] the oldest entries
+//! once a snapshot has them.
 //!
 //! [purges]: crate::log::state
 

@@ -1,6 +1,7 @@
 //! Opens a log: reads it, cuts off an [unfinished end], and makes sure that the rest is synced.
 //!
-//! See also the [mark].
+//! The [mark] is a file beside the segments. It names the last segment and a synced record, so that
+//! their loss is noticed. Recovery compares the segments with the old mark, and writes a new one.
 //!
 //! [unfinished end]: crate::log::replay
 //! [mark]: crate::log::layout::Mark

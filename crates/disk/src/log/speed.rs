@@ -1,4 +1,8 @@
 //! Judges a disk by the times of its batches. Pure. All times are nanoseconds of the raw clock.
+//!
+//! A batch is the records that the log writes together. For example, a disk that takes 0.1 ms for
+//! most batches is quick. If two batches take 6 ms each, it is not quick until 2 s after the first
+//! of them.
 
 use std::ops::Range;
 

@@ -2,6 +2,9 @@
 //!
 //! To *purge* is to drop the oldest entries, which a snapshot has; to *truncate* is to drop the
 //! newest.
+//!
+//! For example, a log has the entries 1 to 10. A purge up to 4 leaves 5 to 10. A truncation that
+//! keeps 7 then leaves 5 to 7, and the next entry must be 8.
 
 use super::record::{Position, Record, Vote};
 

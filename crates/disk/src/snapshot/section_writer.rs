@@ -1,4 +1,8 @@
 //! Collects records into sections, and writes these to the file of a snapshot.
+//!
+//! A parameter `pace` is called between steps of the work, and may pause so that other threads get
+//! the processor: see [`pacer`](crate::pacer). A *before-image* is the old state of a counter that
+//! changed while the snapshot was written. Before-images get sections of their own.
 
 use std::io::{self, Write};
 

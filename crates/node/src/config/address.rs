@@ -8,7 +8,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, de};
 
-/// Where a port for clients listens. It has at least one of the two.
+/// Where a port for clients listens. It has a TCP address, a Unix socket, or both.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortAddress {
     /// Its TCP address.
@@ -55,12 +55,12 @@ impl FromStr for PortAddress {
     fn from_str(text: &str) -> Result<Self, AddressError> {
         let mut address = Self { tcp: None, socket: None };
         for part in text.split(',').map(str::trim) {
-            let is_second = if means_socket(part) {
+            let is_second_of_its_kind = if means_socket(part) {
                 address.socket.replace(socket_path(part)?).is_some()
             } else {
                 address.tcp.replace(tcp_address(part)?).is_some()
             };
-            if is_second {
+            if is_second_of_its_kind {
                 return Err(AddressError::TooMany(part.to_owned()));
             }
         }
@@ -74,7 +74,8 @@ impl<'de> Deserialize<'de> for PortAddress {
     }
 }
 
-/// The TCP address is a word of its own, because scripts read it from the line of a ready server.
+/// Prints `127.0.0.1:6379 and unix:/run/resp.sock`. No comma touches the TCP address, because
+/// scripts read it from the line that a ready server prints.
 impl fmt::Display for PortAddress {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let tcp = self.tcp.iter().map(SocketAddr::to_string);

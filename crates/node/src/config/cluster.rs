@@ -1,4 +1,6 @@
 //! The settings that only a cluster's node has.
+//!
+//! Each comes from its flag, else from the config file, else from its default.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -111,6 +113,7 @@ pub enum Fsync {
 }
 
 impl ClusterConfig {
+    /// Returns `None` for a single node, which has neither `cluster` nor `node-id`.
     pub(super) fn resolve(
         flags: &RawSettings,
         file: &RawSettings,

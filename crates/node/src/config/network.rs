@@ -19,8 +19,9 @@ pub struct ClientPort {
 }
 
 impl Config {
-    /// The ports for clients that are opened.
+    /// The ports on which the node listens for clients.
     pub fn ports(&self) -> impl Iterator<Item = ClientPort> {
+        // Both arrays are in the order of `PORT_NAMES`.
         let settings = ["listen", "admin", "resp", "http", "rls"];
         let addresses = [
             Some(self.listen.clone()),
@@ -36,7 +37,7 @@ impl Config {
         })
     }
 
-    /// The same with `0.0.0.0` in place of each `[::]`.
+    /// These settings with `0.0.0.0` in place of each `[::]`.
     #[must_use]
     pub fn without_ipv6(mut self) -> Self {
         let peers = self.cluster.as_mut().map(|cluster| &mut cluster.peer_listen);
@@ -64,10 +65,10 @@ impl Config {
     /// certificate.
     pub fn takes_secrets(&self, name: &str) -> bool {
         self.access.admin_token_file.is_some()
-            || name == "resp" && self.resp.password_file.is_some()
+            || (name == "resp" && self.resp.password_file.is_some())
     }
 
-    /// Refuses one path for two ports.
+    /// Refuses settings in which two ports have the same Unix socket.
     pub(super) fn check_sockets(&self) -> Result<(), ConfigError> {
         for (index, port) in self.ports().enumerate() {
             let Some(path) = port.address.socket else { continue };

@@ -1,4 +1,7 @@
 //! Parses single settings, and checks their ranges.
+//!
+//! Most sizes are read like amounts in a policy. [`parse_amount`] wants the name of a meter, so it
+//! gets a made-up meter of bytes, such as `log_bytes`.
 
 use std::num::NonZeroUsize;
 use std::ops::RangeInclusive;
@@ -30,7 +33,9 @@ pub(super) fn snapshot_interval(text: &str) -> Result<Duration, ConfigError> {
 
 /// Checks the name of the certificate that may create a cluster.
 pub(super) fn init_by(name: String) -> Result<String, ConfigError> {
-    // A DNS name, such as that of a pod, can be longer than a principal's name. Its labels cannot.
+    // A DNS name, such as that of a pod, can be longer than a principal's name. So each part
+    // between dots is checked by itself, as the name of a principal that is made only for this
+    // check.
     for label in name.split('.') {
         let principal =
             Principal { name: label.into(), token: None, rights: Rights::ALL, apis: [].into() };
@@ -129,7 +134,8 @@ pub fn host_and_port(text: &str) -> Option<(String, u16)> {
     is_host.then(|| host.trim_matches(['[', ']']).to_owned()).zip(port.parse().ok())
 }
 
-/// Parses the permissions of Unix sockets. The owner needs its own to tell whether one is stale.
+/// Parses the permissions of Unix sockets. They are at least 600, because the owner needs access to
+/// a socket to tell whether it is stale.
 pub(super) fn socket_mode(text: Option<String>) -> Result<u32, ConfigError> {
     let Some(text) = text else { return Ok(SOCKET_MODE) };
     match u32::from_str_radix(&text, 8) {

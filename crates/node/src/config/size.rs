@@ -12,6 +12,7 @@ pub(super) fn parse(text: &str) -> Option<u64> {
     let (prefix, base) = unit.strip_suffix('i').map_or((unit, 1000_u128), |prefix| (prefix, 1024));
     let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == prefix)?;
 
+    // For `1.5GiB`, `digits` is 15 and `scale` is 10, so the size is 15 * 1024^3 / 10.
     let number = number.trim_end();
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let digits = u128::from([whole, fraction].concat().parse::<u64>().ok()?);

@@ -1,4 +1,8 @@
 //! AppendEntries requests, which carry log entries, and their answers.
+//!
+//! The leader sends them to a follower. A frame has a head and then its entries. With the entries 8
+//! to 10, `prev` in the head is entry 7. The follower answers how far its log now matches, that it
+//! conflicts with `prev`, or that it has seen a higher vote.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
@@ -16,6 +20,7 @@ use super::{ANSWER_BYTES_MAX, APPEND_BYTES_MAX, ENTRY_BYTES_MAX, FrameKind, put_
 const WHAT: &str = "an AppendEntries request";
 
 pub(super) const APPEND_HEAD_BYTES_MAX: usize = 128;
+/// What comes before the data of an entry: term, node, index, kind and length.
 pub(super) const ENTRY_HEAD_BYTES: usize = 8 + 8 + 8 + 1 + 4;
 
 // The kinds of entries.
@@ -159,6 +164,7 @@ pub(crate) fn read_append(
 ) -> Result<(Sequence, AppendEntriesRequest<TypeConfig>), WireError> {
     let (head, taken): (AppendHead, usize) = decode_front::<APPEND_HEAD_BYTES_MAX, _>(WHAT, body)?;
     let AppendHead { sequence, vote, prev, commit, count } = head;
+    // In openraft, a vote is `committed` once a majority has granted it, so only a leader's is.
     if !vote.committed {
         return Err(wrong(WHAT, "it does not come from a leader"));
     }

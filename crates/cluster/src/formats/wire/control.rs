@@ -1,5 +1,9 @@
 //! Votes, leadership transfers and peer requests. Each has a number that its answer repeats. Also
 //! frames whose body is plain bytes.
+//!
+//! A `put_` function appends a whole frame, and its `read_` function takes the body of that frame.
+//! A field `last` is the last entry of the sender's log. In openraft, a vote is `committed` once a
+//! majority has granted it, so only a leader's is.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::raft::{

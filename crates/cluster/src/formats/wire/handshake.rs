@@ -1,4 +1,7 @@
 //! The frames of the handshake at the start of each connection.
+//!
+//! The node that connects sends a [`Hello`]. The other one answers with a [`HandshakeRefusal`] or a
+//! [`Welcome`]. After a welcome, each end sends an [`Introduction`].
 
 use core::fmt;
 
@@ -103,13 +106,14 @@ pub(crate) struct Welcome {
 /// noticed. The node that accepts sends it first. It has four numbers of 8 bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Introduction {
-    /// The run of the sender: a random number, new at each start.
+    /// Identifies the sender's process: a random number, new at each start.
     pub incarnation: u64,
     /// The index of the sender's last entry. A node that waits to join sends the highest number.
     pub has: u64,
     /// An index that the other end has had on disk, and can never have lost.
     pub knows: u64,
-    /// A run that uses the number of the other end beside the true node; 0 if none is known.
+    /// The incarnation of a second process that uses the node number of the other end, or 0 if the
+    /// sender knows of none.
     pub clone: u64,
 }
 
@@ -119,7 +123,7 @@ pub enum Reason {
     /// The nodes have no protocol version in common.
     Version = 1,
     /// The cluster ids differ, or the node that connects has none. A refused node is also told this
-    /// in place of the next three reasons.
+    /// in place of `Name`, `WrongNode` and `Itself`.
     Cluster = 2,
     /// The names of the clusters differ.
     Name = 3,

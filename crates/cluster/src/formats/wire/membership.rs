@@ -1,4 +1,7 @@
 //! Memberships and the meta of snapshots. Log entries and snapshot files contain them too.
+//!
+//! A membership lists the voters, and the learners, which get the log but have no vote. The meta of
+//! a snapshot is its last entry and the membership at that entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,8 @@
 //! The frames before and after the chunks of a snapshot.
+//!
+//! A leader sends `SnapshotBegin` with the length, then the chunks, and then `SnapshotEnd` with
+//! their checksum. The follower's last answer is `SnapshotDone` with its vote, or `SnapshotFailed`
+//! with a reason.
 
 use bytes::{Buf, BufMut, BytesMut};
 use openraft::LogIdOptionExt;

@@ -1,5 +1,7 @@
 //! Encodes values with bincode, within a maximum length. Also texts for people. Only this file uses
 //! bincode.
+//!
+//! A parameter `what` names the value in error messages, such as "a vote".
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::Serialize;

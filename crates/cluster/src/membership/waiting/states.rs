@@ -5,7 +5,8 @@
 //! nothing behind. A cluster *claims* the node for [`CLAIM_TIME`] after it has invited it or has
 //! asked it as a member. Meanwhile no other cluster gets the node.
 //!
-//! See also [seats] and [tickets].
+//! Nodes keep their [seats], the values of `--node-id`, when they get new numbers in Raft. An empty
+//! node hands [tickets] to leaders, and takes a new number only together with its latest ticket.
 //!
 //! [seats]: crate::seat_of
 //! [tickets]: crate::membership::waiting
