@@ -17,7 +17,8 @@ pub(super) struct FrameScanner {
     /// The start of the current frame.
     start: [u8; RESET_BYTES],
     filled: usize,
-    /// How much of `start` must be filled.
+    /// How much of `start` must be filled: the 9 bytes of a header, or 13 once that header shows a
+    /// reset.
     wanted: usize,
     /// The highest number of a stream in the frames so far.
     pub(super) last_stream: u32,

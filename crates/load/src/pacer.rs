@@ -1,4 +1,8 @@
 //! Hands the checks of a load to its connections, when they are due, until the load ends.
+//!
+//! In an *open loop*, a [`Schedule`] says when checks are due: at 1,000 a second, one each
+//! millisecond, however slowly the server answers. In a *closed loop* there is no schedule, and a
+//! connection sends whenever it has room.
 
 use std::cell::Cell;
 use std::io;
@@ -41,7 +45,7 @@ impl Pacer {
     pub(super) fn try_take(&self, now: Instant) -> Option<Instant> {
         if let Some(schedule) = self.schedule {
             self.due.try_acquire().ok()?.forget();
-            return Some(self.count(schedule));
+            return Some(self.note_sent(schedule));
         }
 
         let has_ended = match self.until {
@@ -59,10 +63,11 @@ impl Pacer {
     pub(super) async fn take(&self) -> Option<Instant> {
         let schedule = self.schedule?;
         self.due.acquire().await.ok()?.forget();
-        Some(self.count(schedule))
+        Some(self.note_sent(schedule))
     }
 
-    fn count(&self, schedule: Schedule) -> Instant {
+    /// Counts the next check of the schedule as sent, and returns when it was due.
+    fn note_sent(&self, schedule: Schedule) -> Instant {
         let check = self.sent.replace(self.sent() + 1);
         if self.sent() == schedule.checks() {
             self.due.close();

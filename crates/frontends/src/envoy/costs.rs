@@ -1,5 +1,10 @@
-//! Tells the service what became of the costs in a call, so that it can warn of limits that drop
-//! tokens which come after the response. It changes no decision.
+//! Tells the service what became of the costs in a call, so that it can warn of limits that fail to
+//! count them. It changes no decision.
+//!
+//! A gateway in front of a language model calls twice for each request: before it, to ask whether
+//! it may pass, and after the response, with the model's tokens as the cost. The second call looks
+//! like any check. If it brings 500 tokens and an ordinary limit has 200 left, it is denied and
+//! charges nothing, although the tokens were used. The limit has *dropped* that cost.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -38,14 +43,17 @@ pub(super) fn note(
     }
 }
 
-/// Whether a limit adds up the costs of checks, but only as far as they fit.
+/// Whether a limit adds up the costs of checks, and charges nothing of a cost that does not fit.
+/// That is not so with `charge = "debt"`, which charges such a cost as past use, nor for a limit
+/// that only usage reports charge.
 fn may_drop_costs(limit: &Limit, reading: &Reading) -> bool {
     let adds_up =
         !matches!(reading.quota, Quota::Cap(_) | Quota::Blocked(_) | Quota::Concurrent(_));
     adds_up && !limit.charging.is_past_use() && !limit.charging.counts_reports()
 }
 
-/// A gateway sends the same entries before and after the response.
+/// Identifies who is limited, so that the service can pair the calls before and after a response: a
+/// gateway sends the same entries in both. It hashes their values, such as `acme` of `tenant=acme`.
 fn subject_hash(descriptor: &RateLimitDescriptor) -> u64 {
     let mut hasher = DefaultHasher::new();
     for entry in &descriptor.entries {

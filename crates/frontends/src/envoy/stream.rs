@@ -52,11 +52,11 @@ async fn read_body(mut body: RecvStream, loan: &mut Loan) -> Result<Bytes, BodyE
         return Err(BodyError::NoMemory);
     }
 
-    let mut first = Bytes::new();
-    let mut more = BytesMut::new();
+    let mut only_piece = Bytes::new();
+    let mut joined = BytesMut::new();
     while let Some(data) = body.data().await {
         let data = data.map_err(|_| BodyError::GivenUp)?;
-        let length = first.len() + more.len() + data.len();
+        let length = only_piece.len() + joined.len() + data.len();
         if length > PREFIX_BYTES + MESSAGE_BYTES_MAX {
             return Err(BodyError::TooLong(length - PREFIX_BYTES));
         }
@@ -65,19 +65,19 @@ async fn read_body(mut body: RecvStream, loan: &mut Loan) -> Result<Bytes, BodyE
         }
 
         // Nearly every message arrives in one piece, which needs no copy.
-        if first.is_empty() && more.is_empty() {
-            first = data;
+        if only_piece.is_empty() && joined.is_empty() {
+            only_piece = data;
             continue;
         }
-        more.extend_from_slice(&core::mem::take(&mut first));
-        more.extend_from_slice(&data);
+        joined.extend_from_slice(&core::mem::take(&mut only_piece));
+        joined.extend_from_slice(&data);
     }
 
     // Only complete bodies give their bytes back to the connection's window. So bodies that never
     // end cannot fill the memory.
-    let length = first.len() + more.len();
+    let length = only_piece.len() + joined.len();
     let _ = body.flow_control().release_capacity(length);
-    Ok(if more.is_empty() { first } else { more.freeze() })
+    Ok(if joined.is_empty() { only_piece } else { joined.freeze() })
 }
 
 /// Sends the answer to a call. It uses the memory of `spare`.

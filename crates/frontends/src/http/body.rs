@@ -30,8 +30,8 @@ pub(super) fn expect_json(headers: &Headers) -> Result<(), HttpError> {
     }
 
     let found = found.map(|value| text_of(value).unwrap_or("?"));
-    let essence = found.and_then(|found| found.split(';').next()).unwrap_or_default().trim();
-    if essence.eq_ignore_ascii_case("application/json") {
+    let media_type = found.and_then(|found| found.split(';').next()).unwrap_or_default().trim();
+    if media_type.eq_ignore_ascii_case("application/json") {
         return Ok(());
     }
 
@@ -64,6 +64,8 @@ pub(super) async fn read_body(
         Ok::<_, Box<dyn Error + Send + Sync>>(None)
     };
 
+    // The outer error is the timeout, and the inner one a failed read. `None` means that
+    // `has_memory` has refused.
     match within(BODY_TIME_MAX, read).await {
         Ok(Ok(Some(body))) => Ok(body.into()),
         Ok(Ok(None)) => Err(no_memory()),

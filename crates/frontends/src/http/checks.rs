@@ -1,5 +1,9 @@
 //! The routes by which clients charge counters: checks, batches of them, reports and adjustments.
 //! The gateways' port has all of them, the operators' port only checks and peeks.
+//!
+//! Each route reads its JSON, adds the requests to a [`Batch`], has that decided, and writes the
+//! outcomes. A *report* tells how a request has ended, and an *adjustment* corrects a charge. Both
+//! are *amendments*. A [`CheckReport`] is something else: the answer to a check.
 
 use std::sync::Arc;
 
@@ -24,7 +28,7 @@ use super::response::{HttpError, HttpResponse, HttpResult, respond_json, respond
 pub(super) const ITEMS_MAX: usize = 64;
 
 /// Header that asks the gateway for a report once the request is answered.
-const REPORT: &str = "x-toll-report";
+const REPORT_HEADER: &str = "x-toll-report";
 
 /// A port that has checks decided.
 pub trait Decides {
@@ -48,10 +52,13 @@ async fn decide(port: &impl Decides, request: &HttpRequest, intent: Intent) -> H
     let can_wait = options.can_wait;
 
     let mut batch = Batch::new(port.decider());
-    let index = add(&mut batch, request, &check, &options, intent)?;
-    match can_wait || intent == Intent::Peek {
-        true => batch.decide().await,
-        false => batch.decide_and_park(|| None).await,
+    let index = add_check(&mut batch, request, &check, &options, intent)?;
+    // A limit may delay a request. A caller that can wait is told the delay. For any other, the
+    // answer is parked here until the delay is over.
+    if can_wait || intent == Intent::Peek {
+        batch.decide().await;
+    } else {
+        batch.decide_and_park(|| None).await;
     }
 
     let mut report = CheckReport::new(&batch, index)?;
@@ -88,7 +95,7 @@ struct Options {
 
 impl Options {
     fn take(fields: &mut Fields) -> Result<Self, HttpError> {
-        Ok(Self { can_wait: flag(fields, "can_wait")?, id: take_id(fields)? })
+        Ok(Self { can_wait: take_flag(fields, "can_wait")?, id: take_id(fields)? })
     }
 }
 
@@ -133,12 +140,12 @@ pub(super) fn identify(
 /// Tells the gateway that some limit of the handle waits for a report.
 pub(super) fn ask_for_report(response: &mut HttpResponse, handle: Option<&Handle>) {
     if handle.is_some_and(Handle::counts_reports) {
-        response.headers.set(REPORT, "true");
+        response.headers.set(REPORT_HEADER, "true");
     }
 }
 
 /// Adds a check to a batch, and returns its index there.
-fn add(
+fn add_check(
     batch: &mut Batch,
     request: &HttpRequest,
     check: &CheckRequest<'_>,
@@ -158,7 +165,7 @@ fn add(
     Ok(index)
 }
 
-fn flag(fields: &mut Fields, name: &str) -> Result<bool, HttpError> {
+fn take_flag(fields: &mut Fields, name: &str) -> Result<bool, HttpError> {
     match fields.take(name) {
         None => Ok(false),
         Some(Value::Bool(is_set)) => Ok(is_set),
@@ -205,9 +212,9 @@ fn add_item(batch: &mut Batch, request: &HttpRequest, check: Value) -> Result<us
         return Err(wrong_field("checks", &check, "an array of objects"));
     };
     let mut fields = Fields(fields);
-    let intent = if flag(&mut fields, "peek")? { Intent::Peek } else { Intent::Charge };
+    let intent = if take_flag(&mut fields, "peek")? { Intent::Peek } else { Intent::Charge };
     let options = Options::take(&mut fields)?;
-    add(batch, request, &CheckRequest::from_fields(fields)?, &options, intent)
+    add_check(batch, request, &CheckRequest::from_fields(fields)?, &options, intent)
 }
 
 /// Reports a request that was answered, so that limits can count it now.
@@ -254,7 +261,7 @@ pub(super) async fn adjust<P: Decides>(port: &P, request: HttpRequest) -> HttpRe
     let mut fields = Fields::parse(&request.body)?;
     legacy::rename_units(&mut fields)?;
     let name = fields.take_text("limit")?;
-    let is_alone = take_only(&mut fields, name.as_deref())?;
+    let is_only_this_link = take_only(&mut fields, name.as_deref())?;
     let by = take_by(&mut fields)?;
     let id = take_id(&mut fields)?;
     let charged_at = take_charged_at(&mut fields)?;
@@ -271,6 +278,7 @@ pub(super) async fn adjust<P: Decides>(port: &P, request: HttpRequest) -> HttpRe
     batch.set_author(request.author());
 
     let handle = prepared.handle;
+    // `None` stands for all limits. A name gives one index for each window of its limit.
     let limits: Vec<Option<u16>> = match &name {
         None => vec![None],
         Some(name) => handle.limits().named(name).map(Some).collect(),
@@ -286,7 +294,7 @@ pub(super) async fn adjust<P: Decides>(port: &P, request: HttpRequest) -> HttpRe
     })?;
     let item = batch.amend(handle, &part, limits[0], change, None);
     batch.item_mut(item).set_windows(limits.len() as u8);
-    if is_alone {
+    if is_only_this_link {
         batch.item_mut(item).set_only();
     }
     identify(&mut batch, &request, handle, id.as_deref())?;
@@ -310,7 +318,7 @@ fn take_by(fields: &mut Fields) -> Result<i64, HttpError> {
 }
 
 fn take_only(fields: &mut Fields, limit: Option<&str>) -> Result<bool, HttpError> {
-    let is_set = flag(fields, "only")?;
+    let is_set = take_flag(fields, "only")?;
     if is_set && limit.is_none() {
         let message = "`only` needs `limit`: name the link to adjust";
         return Err(HttpError::bad_request("BAD_LIMIT", message));

@@ -1,4 +1,7 @@
 //! Serves a connection with hyper, which knows all of HTTP/1 and HTTP/2.
+//!
+//! A connection comes here at once, or when the [short way](super::short_way) meets a request that
+//! it does not read, such as one with a chunked body.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -45,14 +48,14 @@ pub(super) async fn serve<S: FnMut(&[u8]) + Unpin + 'static>(
     let service = service_fn(|request| answer(Rc::clone(exchange), maxima, request));
     let mut served = pin!(builder.serve_connection(TokioIo::new(socket), service));
 
-    let mut is_told = false;
+    let mut is_shutting_down = false;
     let ended = poll_fn(|context| {
-        // It polls first, so that hyper begins the request that it was given.
+        // Poll before any shutdown, so that hyper begins the request that it was given.
         let polled = served.as_mut().poll(context);
-        if polled.is_ready() || is_told || !exchange.is_closing.get() {
+        if polled.is_ready() || is_shutting_down || !exchange.is_closing.get() {
             return polled;
         }
-        is_told = true;
+        is_shutting_down = true;
         served.as_mut().graceful_shutdown();
         served.as_mut().poll(context)
     });

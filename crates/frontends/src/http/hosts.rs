@@ -69,7 +69,7 @@ impl Hosts {
         let Some(origin) = headers.get("origin") else { return Ok(()) };
         let origin = text_of(origin).unwrap_or("?");
         let page = origin.split_once("://").map_or("", |(_, page)| page);
-        if page.eq_ignore_ascii_case(host) || self.has(page) {
+        if page.eq_ignore_ascii_case(host) || self.is_listed(page) {
             return Ok(());
         }
         Err(HttpError::forbidden(format!(
@@ -81,14 +81,15 @@ impl Hosts {
 
     fn is_allowed(&self, host: &str) -> bool {
         let name = name_of(host);
-        host.starts_with('[')
+        let is_ipv6 = host.starts_with('[');
+        is_ipv6
             || !name.contains('.')
             || PRIVATE.iter().any(|suffix| has_suffix(name, suffix))
             || name.parse::<Ipv4Addr>().is_ok()
-            || self.has(host)
+            || self.is_listed(host)
     }
 
-    fn has(&self, host: &str) -> bool {
+    fn is_listed(&self, host: &str) -> bool {
         self.0.iter().any(|name| name.eq_ignore_ascii_case(name_of(host)))
     }
 }

@@ -21,7 +21,9 @@ pub struct Maxima {
     pub requests_per_turn: usize,
     /// Whether clients may speak HTTP/2, which lets one connection send many requests at a time.
     pub http2: bool,
-    /// Whether usual requests take the short way. The port must allow the size of all those.
+    /// Whether usual requests take the short way, on which they are read and answered without
+    /// hyper. If so, `head_bytes` and `headers` must allow the largest request that
+    /// `usual_request.rs` reads.
     pub short_way: bool,
     /// The most connections of a thread. One more takes the slot of another. `None`: only the
     /// listener limits them.

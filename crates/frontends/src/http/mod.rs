@@ -18,6 +18,7 @@
 //! | `legacy` | accepts the fields of the release of format 2. Pure |
 //! | `checks` | has checks, reports and adjustments decided |
 //! | `permits` | releases and renews permits |
+//! | `reservations` | has the routes of reservations |
 //! | `report` | writes the answer to a check as JSON |
 //! | `health` | answers probes |
 

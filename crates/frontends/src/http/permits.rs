@@ -1,4 +1,8 @@
 //! The routes of permits: release and renew.
+//!
+//! A request that passes a concurrency limit acquires a permit, and the answer to its check has the
+//! [`PermitId`]. The permit counts against the limit until the caller releases it, or its lease
+//! ends.
 
 use serde_json::{Value, json};
 use tollkeeper_engine::hex;

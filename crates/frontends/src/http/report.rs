@@ -18,6 +18,8 @@ pub use super::error_report::{ErrorAnswer, ErrorReport};
 const REPORT_BYTES: usize = 512;
 const LIMIT_BYTES: usize = 256;
 
+const NANOS_PER_MILLI: u64 = 1_000_000;
+
 /// The answer to one check.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct CheckReport {
@@ -221,6 +223,8 @@ impl CheckReport {
         }
     }
 
+    /// Fills in the decision. `limits` has, for each of the `readings`, the index of its limit in
+    /// the handle.
     fn with_decision(
         self,
         handle: &Handle,
@@ -252,8 +256,9 @@ impl CheckReport {
             permit: decision.permit.map(|permit| permit.id.to_string()),
             permit_expires_after_ms: decision
                 .permit
-                .map(|permit| permit.expires_after.get() / 1_000_000),
-            delay_ms: Some(decision.delay.get().div_ceil(1_000_000)).filter(|delay| *delay > 0),
+                .map(|permit| permit.expires_after.get() / NANOS_PER_MILLI),
+            delay_ms: Some(decision.delay.get().div_ceil(NANOS_PER_MILLI))
+                .filter(|delay| *delay > 0),
             paid_by: handle
                 .limits()
                 .payers(limits, decision, readings)

@@ -1,4 +1,8 @@
 //! The routes of reservations: reserve, prolong, settle and cancel.
+//!
+//! A caller that does not know a cost yet reserves an estimate, such as 1,000 tokens. It may
+//! prolong the reservation while it works. At the end it settles with the true cost, such as 640,
+//! or cancels. These three later steps are the *follow-ups*.
 
 use std::sync::Arc;
 
@@ -39,24 +43,35 @@ pub(super) async fn reserve<P: Decides>(port: &P, request: HttpRequest) -> HttpR
     let mut report = json!(CheckReport::new(&batch, index)?);
     let meters = handle.meters().iter().map(|meter| &**meter);
     report["reservation"] =
-        batch.item(index).receipt().map(|receipt| shown(receipt, meters)).into();
+        batch.item(index).receipt().map(|receipt| receipt_json(receipt, meters)).into();
     Ok(respond_json(&report))
 }
 
 /// Renews a reservation, and raises it to the totals in `cost`.
 pub(super) async fn prolong<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
     let (id, mut fields) = parse(&request, &["reservation", "cost", "at_least", "lease_ms"])?;
-    let named = costs(&mut fields, "cost")?;
-    let totals = amounts(&named, &costs(&mut fields, "at_least")?)?;
-    follow_up(port, &request, Step::Prolong { id, totals, lease: lease(&mut fields)? }, &named)
-        .await
+    let named_costs = costs(&mut fields, "cost")?;
+    let totals = amounts(&named_costs, &costs(&mut fields, "at_least")?)?;
+    follow_up(
+        port,
+        &request,
+        Step::Prolong { id, totals, lease: lease(&mut fields)? },
+        &named_costs,
+    )
+    .await
 }
 
 /// Replaces the estimate by `cost`.
 pub(super) async fn settle<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
     let (id, mut fields) = parse(&request, &["reservation", "cost"])?;
-    let named = costs(&mut fields, "cost")?;
-    follow_up(port, &request, Step::Settle { id, amounts: amounts(&named, &[])? }, &named).await
+    let named_costs = costs(&mut fields, "cost")?;
+    follow_up(
+        port,
+        &request,
+        Step::Settle { id, amounts: amounts(&named_costs, &[])? },
+        &named_costs,
+    )
+    .await
 }
 
 /// Ends a reservation, and gives its units back.
@@ -89,7 +104,7 @@ async fn follow_up(
     port: &impl Decides,
     request: &HttpRequest,
     step: Step,
-    named: &[(String, u64)],
+    named_costs: &[(String, u64)],
 ) -> HttpResult {
     let mut batch = Batch::new(port.decider());
     let index = request.access.follow_up(&mut batch, step);
@@ -97,7 +112,7 @@ async fn follow_up(
     let outcome = batch.item(index).outcome();
     let ItemOutcome::Reservation(receipt) = outcome else { return Err(not_changed(&outcome)) };
 
-    let mut answer = shown(receipt, named.iter().map(|(name, _)| &**name));
+    let mut answer = receipt_json(receipt, named_costs.iter().map(|(name, _)| &**name));
     for link in &receipt.paid {
         // The policy may have lost the link since, but the totals know its name.
         if let Some(series) = batch.service().state().totals().lock_head().series.get(&link.series)
@@ -122,7 +137,7 @@ pub(super) fn not_changed(outcome: &ItemOutcome<'_>) -> HttpError {
     HttpError::new(status, problem.code(), problem.to_string())
 }
 
-fn shown<'a>(receipt: &Receipt, meters: impl Iterator<Item = &'a str>) -> Value {
+fn receipt_json<'a>(receipt: &Receipt, meters: impl Iterator<Item = &'a str>) -> Value {
     let amount = |name: &str| (name.into(), receipt.amount(Meter::named(name.as_bytes())).into());
     json!({
         "id": receipt.id.to_string(),

@@ -20,15 +20,12 @@ pub(super) const HEADERS_MAX: usize = 100;
 /// What the input of a connection begins with.
 pub(super) enum Parsed {
     /// A usual request of so many bytes.
-    Whole {
-        head: Box<Head>,
-        body: Bytes,
-        bytes: usize,
-    },
+    Whole { head: Box<Head>, body: Bytes, bytes: usize },
     /// A part of a head.
     PartOfHead,
     /// The head of a usual request, without all of its body.
     WithoutBody(Box<Head>),
+    /// Anything else. It is left to hyper.
     Unusual,
 }
 
@@ -47,7 +44,7 @@ pub(super) fn parse(input: &[u8]) -> Parsed {
     else {
         return Parsed::Unusual;
     };
-    // Their responses have rules of their own.
+    // The responses to these methods have rules of their own, which `write` does not know.
     if matches!(method, "HEAD" | "CONNECT") {
         return Parsed::Unusual;
     }
@@ -69,20 +66,21 @@ pub(super) fn parse(input: &[u8]) -> Parsed {
     }
 }
 
-/// The length of the body. `None`: the headers say more about the body or the connection than one
-/// plain length, and that the connection stays.
+/// The length of the body, which is 0 without `content-length`. `None` if the request is unusual:
+/// the length is repeated, malformed or too large, or a header asks for more, as `expect` and
+/// `connection: close` do.
 fn body_bytes(headers: &[Header<'_>]) -> Option<usize> {
     let mut length = None;
     for Header { name, value } in headers {
-        let is = |known: &str| name.eq_ignore_ascii_case(known);
-        if is("content-length") {
+        let is_named = |known: &str| name.eq_ignore_ascii_case(known);
+        if is_named("content-length") {
             if length.is_some() || !value.iter().all(u8::is_ascii_digit) {
                 return None;
             }
             length = Some(str::from_utf8(value).ok()?.parse().ok()?);
         }
-        let may_close = is("connection") && !value.eq_ignore_ascii_case(b"keep-alive");
-        if may_close || is("transfer-encoding") || is("expect") || is("upgrade") {
+        let may_close = is_named("connection") && !value.eq_ignore_ascii_case(b"keep-alive");
+        if may_close || is_named("transfer-encoding") || is_named("expect") || is_named("upgrade") {
             return None;
         }
     }

@@ -9,7 +9,8 @@ use std::cell::Cell;
 use std::future::poll_fn;
 use std::task::Poll;
 
-/// After this many tries in a row that found no other connection, the thread pauses.
+/// After this many tries in a row that found no other connection, the thread stops trying for
+/// [`PAUSE_READS`] reads.
 const MISSES_MAX: u32 = 3;
 
 /// How many reads pass without a try then.
@@ -25,7 +26,8 @@ pub(super) struct Lockstep {
 }
 
 impl Lockstep {
-    /// Whether the connection that has just read should call [`Lockstep::join`].
+    /// Whether the connection that has just read should call [`Lockstep::join`]. Call it once for
+    /// each read, because it also counts down a pause.
     #[inline]
     pub(super) fn is_worth_trying(&self) -> bool {
         self.pause_left.replace(self.pause_left.get().saturating_sub(1)) == 0

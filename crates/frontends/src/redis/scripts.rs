@@ -1,4 +1,8 @@
 //! `EVAL`, `EVALSHA` and `SCRIPT`: who may send which script. The node that is asked decides that.
+//!
+//! A [`Known`] script is recognized by its hash, and is passed on without its text. Any other
+//! script must be allowed by the node's settings, and a client needs [`Rights::SCRIPTS`] to send
+//! its text.
 
 use tollkeeper_engine::store::Program;
 use tollkeeper_policy::Rights;
@@ -37,7 +41,7 @@ pub(super) fn put(
     let text = (!name.starts_with("evalsha")).then_some(given);
     let mut hash = match text {
         Some(text) => session.transaction.last_script.hash(text),
-        // No script has this hash.
+        // A hash of the wrong length is replaced by one that no script has.
         None => given.try_into().unwrap_or([b'-'; 40]),
     };
     hash.make_ascii_lowercase();
@@ -74,7 +78,7 @@ fn put_script(
     arguments: Arguments<'_>,
     batch: &Batch,
 ) -> Result<ScriptCommand, CommandError> {
-    let is_alone = !session.transaction.is_open;
+    let may_answer_at_once = !session.transaction.is_open;
     let may_send = session.client.access(&batch.loaded().principals).may(Rights::SCRIPTS);
     let is_mode = |mode: &[u8]| matches!(&mode.to_ascii_lowercase()[..], b"sync" | b"async");
     let hash = hash_of(arguments.get(2));
@@ -83,7 +87,7 @@ fn put_script(
     match (&arguments.get(1).to_ascii_lowercase()[..], arguments.len()) {
         (b"load", 3) => {
             match Known::of_hash(&hash) {
-                Some(_) if is_alone => {
+                Some(_) if may_answer_at_once => {
                     return Ok(ScriptCommand::Answered(Reply::Bulk(hash.to_vec())));
                 }
                 Some(_) => {}
@@ -92,18 +96,18 @@ fn put_script(
             words.extend([b"load", &hash[..], arguments.get(2)]);
         }
         (b"exists", count @ 3..) => {
-            if is_alone && arguments.from(2).all(|hash| Known::of_hash(hash).is_some()) {
+            if may_answer_at_once && arguments.from(2).all(|hash| Known::of_hash(hash).is_some()) {
                 let all_exist = Reply::Array(vec![Reply::Integer(1); count - 2]);
                 return Ok(ScriptCommand::Answered(all_exist));
             }
             words.push(b"exists");
             words.extend((2..count).map(|index| arguments.get(index)));
         }
-        (b"flush", count) if count == 2 || count == 3 && is_mode(arguments.get(2)) => {
+        (b"flush", count) if count == 2 || (count == 3 && is_mode(arguments.get(2))) => {
             match may_send {
                 true => words.push(b"flush"),
                 // Such a client has sent no script, and must not remove those of others.
-                false if is_alone => return Ok(ScriptCommand::Answered(Reply::OK)),
+                false if may_answer_at_once => return Ok(ScriptCommand::Answered(Reply::OK)),
                 false => return Err(ScriptError::MayNotFlush.into()),
             }
         }
@@ -119,7 +123,8 @@ fn put_script(
     Ok(ScriptCommand::Encoded(Rights::NONE))
 }
 
-/// Checks that a script in Lua may run here, and that this client may send it if it has.
+/// Checks that the script with this hash may run here. If the client has sent its text (`is_sent`),
+/// and not only the hash, it also needs the right to send scripts.
 fn admit(
     session: &mut Session,
     service: &Service,

@@ -1,4 +1,7 @@
 //! redis-cell's command `CL.THROTTLE`, whose arguments become a charge, and `DEL` for its keys.
+//!
+//! `CL.THROTTLE ann 15 30 60` takes one unit from the bucket `ann`, which has room for 16 units and
+//! gains 30 in 60 seconds. The command brings its own quota, so no limit of the policy is involved.
 
 use tollkeeper_engine::charge::{Amend, Charge, LimitId};
 use tollkeeper_engine::key::{Key, KeySpace};

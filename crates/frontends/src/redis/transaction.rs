@@ -33,6 +33,7 @@ pub(super) struct Transaction {
     pub(super) needed: Rights,
     /// The database of the last `SELECT` among them.
     pub(super) selected: Option<u8>,
+    /// The version of each watched key, in [`WATCH_BYTES`] bytes each.
     pub(super) watched: Vec<u8>,
     pub(super) last_script: LastScript,
 }
@@ -43,7 +44,8 @@ impl Transaction {
         self.commands.capacity() + self.watched.capacity() + self.last_script.bytes()
     }
 
-    /// Forgets the commands, and the watched keys too if they were a transaction.
+    /// Forgets the commands. After `MULTI` it also ends the transaction, and forgets the watched
+    /// keys.
     pub(super) fn discard(&mut self) {
         if core::mem::take(&mut self.is_open) {
             self.unwatch();
@@ -66,7 +68,9 @@ impl Transaction {
         self.watched.extend(UNKNOWN_VERSION);
     }
 
-    /// Takes the versions that the last `WATCH` has got.
+    /// Replaces the placeholder of [`Self::begin_watch`] by the versions that `WATCH` has got. If
+    /// more than [`WATCHED_MAX`] keys would then be watched, the placeholder stays, so `EXEC`
+    /// aborts.
     pub(super) fn note_watched(&mut self, versions: &[u8]) {
         if self.watched.len() + versions.len() <= (WATCHED_MAX + 1) * WATCH_BYTES {
             self.watched.truncate(self.watched.len().saturating_sub(WATCH_BYTES));

@@ -116,7 +116,8 @@ impl Ranks {
         Ok(Self { first: integer(first)?, last: integer(last)? })
     }
 
-    /// Their indexes among so many elements.
+    /// The indexes that these ranks select among `count` elements. Of 5 elements, the ranks 1 and
+    /// -2 select `1..4`.
     pub(super) fn among(self, count: usize) -> Range<usize> {
         let count = count as i64;
         let from_front = |rank| if rank < 0 { rank + count } else { rank };

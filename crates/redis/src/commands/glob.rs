@@ -22,7 +22,8 @@ impl<'a> Glob<'a> {
         Self { pattern, steps: 0, steps_max: draft.budget.left() as usize }
     }
 
-    /// Counts the work so far. If that fails, some matches were given up.
+    /// Charges the budget for the matching so far. Call this before using the results: once the
+    /// steps are used up, [`Self::matches`] gives up and returns false, and only this call fails.
     pub(super) fn spend_steps(&mut self, draft: &mut Draft) -> Checked {
         spend(draft, core::mem::take(&mut self.steps))?;
         self.steps_max = draft.budget.left() as usize;

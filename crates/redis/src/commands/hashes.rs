@@ -1,5 +1,9 @@
-//! The commands of hashes. The name of the field `n` is the item `2 * n`, and its value is the next
-//! item.
+//! The commands of hashes. Each works on a [`Draft`], its private view of the keys, and counts its
+//! work in the steps of a [budget](crate::budget).
+//!
+//! A hash is stored as a sequence of items: after `HSET key b 1 a 2` they are `b`, `1`, `a`, `2`. A
+//! small hash keeps its fields in the order in which they were added, and is read from the front.
+//! With more than [`SMALL_MAX`] fields it becomes large: it is sorted by name, for binary search.
 
 use tollkeeper_engine::store::ValueKind;
 
@@ -12,8 +16,8 @@ use super::arguments::{NO_FLOAT, integer, wrong_number};
 use super::long_double::LongDouble;
 use super::strings::OVERFLOW;
 use super::values::{
-    Checked, ReplySize, SMALL_MAX, bulk, copy, copy_range, insert, number, open, scan_steps,
-    search_steps, spend,
+    Checked, LOOKUP_STEPS, ReplySize, SMALL_MAX, bulk, copy_range, insert, number, open,
+    scan_steps, search_steps, spend,
 };
 use super::{Command, ONE_KEY, Replied, Words, at_least, row};
 
@@ -30,6 +34,8 @@ pub(super) const COMMANDS: &[Command] = &[
     row("hmset", at_least(4), ONE_KEY, Write, |draft, words| hset(draft, words).map(|_| Reply::OK)),
     row("hsetnx", 4, ONE_KEY, Write, hsetnx),
     row("hdel", at_least(3), ONE_KEY, Write, hdel),
+    // `Count` writes too. In addition, metrics take the command for a request that a limiter
+    // counts.
     row("hincrby", 4, ONE_KEY, Count, hincrby),
     row("hincrbyfloat", 4, ONE_KEY, Count, hincrbyfloat),
 ];
@@ -45,7 +51,7 @@ enum Column {
 struct Field<'a> {
     key: KeyId,
     name: &'a [u8],
-    /// The index of its item, or where that belongs.
+    /// The index of the item with its name. If the field is missing, where to insert that item.
     at: usize,
     exists: bool,
 }
@@ -72,7 +78,7 @@ impl<'a> Field<'a> {
         let found = items.range(0..2 * fields).step_by(2).position(|field| field == name);
         let at = 2 * found.unwrap_or(fields);
 
-        spend(draft, 2 + scan_steps(draft, key, at, name))?;
+        spend(draft, LOOKUP_STEPS + scan_steps(draft, key, at, name))?;
         Ok(Self { key, name, at, exists: found.is_some() })
     }
 
@@ -95,13 +101,21 @@ impl<'a> Field<'a> {
         Ok(Self { key, name, at: 2 * start, exists })
     }
 
-    /// The index of its value. If it is missing, no item has that index.
-    fn value_at(&self) -> usize {
-        if self.exists { self.at + 1 } else { usize::MAX }
+    /// The index of the item with its value, if the field exists.
+    fn value_at(&self) -> Option<usize> {
+        self.exists.then_some(self.at + 1)
     }
 
     fn value<'d>(&self, draft: &'d Draft) -> Option<&'d [u8]> {
-        draft.items(self.key).get(self.value_at())
+        draft.items(self.key).get(self.value_at()?)
+    }
+
+    /// Copies its value for a reply, and counts that in `size`. A missing field gives null.
+    fn copy_value(&self, draft: &mut Draft, size: &mut ReplySize) -> Checked<Reply> {
+        match self.value_at() {
+            Some(at) => size.copy(draft, self.key, at),
+            None => size.add_elements(draft, 1).map(|()| Reply::Null),
+        }
     }
 
     fn set(&self, draft: &mut Draft, value: &[u8]) {
@@ -115,6 +129,12 @@ impl<'a> Field<'a> {
             make_large(draft, key);
         }
     }
+}
+
+/// The number of fields. Commands add and remove items in pairs, so only a malformed value ends
+/// with a name that has no value. That name does not count.
+fn field_count(draft: &Draft, key: KeyId) -> usize {
+    draft.items(key).len() / 2
 }
 
 /// Sorts the fields of a hash that has outgrown the small form.
@@ -131,7 +151,7 @@ fn make_large(draft: &mut Draft, key: KeyId) {
 /// `HGET key field`.
 fn hget(draft: &mut Draft, words: Words) -> Replied {
     let field = Field::of(draft, words)?;
-    Ok(copy(draft, field.key, field.value_at())?)
+    Ok(field.copy_value(draft, &mut ReplySize::default())?)
 }
 
 /// `HMGET key field...`.
@@ -140,8 +160,8 @@ fn hmget(draft: &mut Draft, words: Words) -> Replied {
     let mut size = ReplySize::default();
     let mut values = Vec::with_capacity(words.len() - 2);
     for name in &words[2..] {
-        let at = Field::find(draft, key, name)?.value_at();
-        values.push(size.copy(draft, key, at)?);
+        let field = Field::find(draft, key, name)?;
+        values.push(field.copy_value(draft, &mut size)?);
     }
     Ok(Reply::Array(values))
 }
@@ -159,23 +179,23 @@ fn hstrlen(draft: &mut Draft, words: Words) -> Replied {
 /// `HLEN key`.
 fn hlen(draft: &mut Draft, words: Words) -> Replied {
     let key = open(draft, words[1], ValueKind::Hash)?;
-    Ok(number(draft.items(key).len() / 2))
+    Ok(number(field_count(draft, key)))
 }
 
 /// `HGETALL key`.
 fn hgetall(draft: &mut Draft, words: Words) -> Replied {
     let key = open(draft, words[1], ValueKind::Hash)?;
-    Ok(Reply::Map(copy_range(draft, key, 0..draft.items(key).len() / 2 * 2)?))
+    Ok(Reply::Map(copy_range(draft, key, 0..2 * field_count(draft, key))?))
 }
 
 /// `HKEYS key` and `HVALS key`.
 fn list_column(draft: &mut Draft, words: Words, column: Column) -> Replied {
     let key = open(draft, words[1], ValueKind::Hash)?;
     let mut size = ReplySize::default();
-    let range = column as usize..draft.items(key).len() / 2 * 2;
-    size.add(draft, range.end / 2, 0)?;
+    let range = column as usize..2 * field_count(draft, key);
+    size.add_elements(draft, range.end / 2)?;
     let bytes = draft.items(key).range(range.clone()).step_by(2).map(<[u8]>::len).sum();
-    size.add(draft, 0, bytes)?;
+    size.add_bytes(draft, bytes)?;
 
     Ok(Reply::Array(draft.items(key).range(range).step_by(2).map(bulk).collect()))
 }

@@ -2,6 +2,9 @@
 //!
 //! Errors come in this order: the options and the increment from left to right, the bounds, the
 //! expiry, the key's type, and its value.
+//!
+//! The reply is the new number and what was added. If the key has 8, `INCREX key BYINT 5 UBOUND 10`
+//! changes nothing and replies 8 and 0. With `SATURATE` it stores 10, and replies 10 and 2.
 
 use std::borrow::Cow;
 
@@ -70,11 +73,11 @@ impl<'a> Options<'a> {
                 b"ubound" if options.upper.is_none() => options.upper = Some(value()?),
                 b"saturate" if !options.saturates => options.saturates = true,
                 b"enx" if !options.keeps_expiry && !persists => options.keeps_expiry = true,
-                b"persist" if !options.keeps_expiry => options.name_expiry(Expiry::Remove)?,
-                b"ex" => options.name_expiry(Expiry::Set(TimeForm::Seconds, value()?))?,
-                b"px" => options.name_expiry(Expiry::Set(TimeForm::Millis, value()?))?,
-                b"exat" => options.name_expiry(Expiry::Set(TimeForm::UnixSeconds, value()?))?,
-                b"pxat" => options.name_expiry(Expiry::Set(TimeForm::UnixMillis, value()?))?,
+                b"persist" if !options.keeps_expiry => options.set_expiry_once(Expiry::Remove)?,
+                b"ex" => options.set_expiry_once(Expiry::Set(TimeForm::Seconds, value()?))?,
+                b"px" => options.set_expiry_once(Expiry::Set(TimeForm::Millis, value()?))?,
+                b"exat" => options.set_expiry_once(Expiry::Set(TimeForm::UnixSeconds, value()?))?,
+                b"pxat" => options.set_expiry_once(Expiry::Set(TimeForm::UnixMillis, value()?))?,
                 _ => return Err(SYNTAX.into()),
             }
         }
@@ -82,7 +85,7 @@ impl<'a> Options<'a> {
     }
 
     /// Unlike in `SET`, not even the same option may come twice.
-    fn name_expiry(&mut self, expiry: Expiry<'a>) -> Checked {
+    fn set_expiry_once(&mut self, expiry: Expiry<'a>) -> Checked {
         self.expiry.replace(expiry).map_or(Ok(()), |_| Err(SYNTAX))
     }
 
@@ -152,13 +155,13 @@ fn add_float(draft: &mut Draft, words: Words, options: &Options, increment: Long
     let key = open(draft, words[1], ValueKind::String)?;
     let old = stored_float(draft, key)?;
     let sum = old.plus(increment);
-    let passed_bound =
+    let exceeded_bound =
         if sum.exceeds(upper) { Some(upper) } else { lower.exceeds(sum).then_some(lower) };
-    if (passed_bound.is_some() || sum.is_infinite()) && !options.saturates {
+    if (exceeded_bound.is_some() || sum.is_infinite()) && !options.saturates {
         return Ok(float_reply([old.to_text(draft)?, "0".to_owned()]));
     }
 
-    let new = passed_bound.unwrap_or(sum);
+    let new = exceeded_bound.unwrap_or(sum);
     let applied = new.plus(-old);
     if new.is_infinite() || applied.is_infinite() {
         return Err("ERR applied increment would be Infinity".into());

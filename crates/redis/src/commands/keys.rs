@@ -92,10 +92,9 @@ fn renamenx(draft: &mut Draft, words: Words) -> Replied {
     let from = draft.open(words[1]);
     let to = draft.open(words[2]);
 
-    match draft.kind(from).and(draft.kind(to)) {
-        Some(_) => Ok(number(false)),
-        None => rename(draft, words).map(|_| number(true)),
-    }
+    // A missing source is an error even if the target exists. `rename` reports it.
+    let both_exist = draft.kind(from).is_some() && draft.kind(to).is_some();
+    if both_exist { Ok(number(false)) } else { rename(draft, words).map(|_| number(true)) }
 }
 
 /// The options that restrict when `EXPIRE` takes effect.

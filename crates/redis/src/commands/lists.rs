@@ -161,7 +161,7 @@ fn lpos(draft: &mut Draft, words: Words) -> Replied {
     let found = positions(draft, key, words[2], End::of_sign(rank), matches_max, or_all(read_max))?;
 
     let mut found = found.into_iter().skip(skipped).map(number);
-    ReplySize::default().add(draft, found.len(), 0)?;
+    ReplySize::default().add_elements(draft, found.len())?;
     Ok(match count {
         Some(_) => Reply::Array(found.collect()),
         None => found.next().unwrap_or(Reply::Null),

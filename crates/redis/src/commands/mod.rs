@@ -72,7 +72,8 @@ const GROUPS: [&[Command]; 9] = [
 /// The slots of [`BY_NAME`]. Most are empty.
 const SLOTS: usize = 512;
 
-/// Each command is in the first free slot from that of its name on.
+/// A hash table of all commands, built at compile time. A command is in the slot that [`slot_of`]
+/// gives for its name or, if that was taken, in the next free one.
 static BY_NAME: [Option<&Command>; SLOTS] = {
     let mut slots = [None; SLOTS];
     let mut group = 0;

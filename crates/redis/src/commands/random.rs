@@ -18,37 +18,38 @@ use super::{Command, ONE_KEY, Replied, Words, at_least, row};
 pub(super) const COMMANDS: &[Command] = &[
     row("spop", at_least(2), ONE_KEY, Write, spop),
     row("srandmember", at_least(2), ONE_KEY, Read, |draft, words| {
-        show(draft, words, ValueKind::Set)
+        random_elements(draft, words, ValueKind::Set)
     }),
     row("hrandfield", at_least(2), ONE_KEY, Read, |draft, words| {
-        show(draft, words, ValueKind::Hash)
+        random_elements(draft, words, ValueKind::Hash)
     }),
     row("zrandmember", at_least(2), ONE_KEY, Read, |draft, words| {
-        show(draft, words, ValueKind::SortedSet)
+        random_elements(draft, words, ValueKind::SortedSet)
     }),
 ];
 
-/// The indexes of `count` different elements, or of all. With a negative count they may repeat.
+/// Chooses indexes below `length`. Among 3 elements, a `count` of 2 gives two different indexes, 5
+/// gives all three, and -5 gives five that may repeat.
 fn choose(draft: &mut Draft, length: usize, count: i64) -> Checked<Vec<usize>> {
     let wanted = count.unsigned_abs() as usize;
     let wanted = if count < 0 && length > 0 { wanted } else { wanted.min(length) };
-    ReplySize::default().add(draft, wanted, 0)?;
+    ReplySize::default().add_elements(draft, wanted)?;
     spend(draft, wanted * (8 + search_steps(length, b"")))?;
 
     let seed = (draft.now.utc.as_nanos(), draft.budget.spent(), length);
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
-    let random_below = |turn: usize, end: usize| hasher.hash_one((seed, turn)) as usize % end;
+    let random_below = |draw: usize, end: usize| hasher.hash_one((seed, draw)) as usize % end;
     if count < 0 {
-        return Ok((0..wanted).map(|turn| random_below(turn, length)).collect());
+        return Ok((0..wanted).map(|draw| random_below(draw, length)).collect());
     }
 
     // The first steps of a Fisher-Yates shuffle, which notes only the indexes that have moved.
     let mut moved = BTreeMap::new();
     let mut chosen = Vec::with_capacity(wanted);
-    for turn in 0..wanted {
-        let at = turn + random_below(turn, length - turn);
-        let first = moved.remove(&turn).unwrap_or(turn);
-        chosen.push(if at == turn { first } else { moved.insert(at, first).unwrap_or(at) });
+    for draw in 0..wanted {
+        let at = draw + random_below(draw, length - draw);
+        let first = moved.remove(&draw).unwrap_or(draw);
+        chosen.push(if at == draw { first } else { moved.insert(at, first).unwrap_or(at) });
     }
     Ok(chosen)
 }
@@ -75,7 +76,7 @@ fn spop(draft: &mut Draft, words: Words) -> Replied {
 
 /// `SRANDMEMBER key [count]`. `HRANDFIELD` may add `WITHVALUES`, and `ZRANDMEMBER` may add
 /// `WITHSCORES`.
-fn show(draft: &mut Draft, words: Words, kind: ValueKind) -> Replied {
+fn random_elements(draft: &mut Draft, words: Words, kind: ValueKind) -> Replied {
     if kind == ValueKind::Set && words.len() > 3 {
         return Err(SYNTAX.into());
     }
@@ -117,7 +118,7 @@ fn show(draft: &mut Draft, words: Words, kind: ValueKind) -> Replied {
     })
 }
 
-/// A member with its score, or a field with its value.
+/// A field with its value, a member of a sorted set with its score, or a member of a set with null.
 fn element(
     draft: &mut Draft,
     size: &mut ReplySize,

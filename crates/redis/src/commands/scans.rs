@@ -31,11 +31,12 @@ pub(super) const COMMANDS: &[Command] = &[
     }),
 ];
 
-/// The steps after which `SCAN` ends, besides those for its count. They are enough for all pages of
-/// a nearly empty store, and fewer than those of a first try.
+/// The steps after which one call of `SCAN` ends, besides those for its `COUNT`. They are enough
+/// for all pages of a nearly empty store, and fewer than the [budget](crate::budget) of a first
+/// try.
 const SCAN_STEPS: u64 = 12_000;
 
-/// What each name of its count adds to them.
+/// The further steps for each name that `COUNT` asks for: `COUNT 100` adds 1,600.
 const STEPS_PER_NAME: u64 = 16;
 
 /// The `COUNT` of a scan that gives none.
@@ -47,7 +48,7 @@ const COUNT_MAX: usize = 10_000;
 /// The same with `TYPE`, for which each key is opened.
 const TYPED_COUNT_MAX: usize = 500;
 
-/// About the most bytes of one reply of a scan. Nearly every key is shown in one.
+/// About the most bytes of one reply of a scan. The elements of nearly any key fit into one reply.
 const REPLY_BYTES: usize = 128 << 10;
 
 struct Options<'a> {
@@ -163,12 +164,13 @@ fn scan(draft: &mut Draft, words: Words) -> Replied {
     if let Some(wanted) = options.type_name {
         names.found.retain(|name| {
             let key = match name {
-                Reply::Bulk(name) if draft.spend(0) => draft.open(name),
+                Reply::Bulk(name) if check_budget(draft).is_ok() => draft.open(name),
                 _ => return false,
             };
             type_name(draft.kind(key)).eq_ignore_ascii_case(wanted)
         });
     }
+    // After the last page the cursor is 0, which tells the client that the scan is complete.
     Ok(with_cursor((page % PAGES) as u64, names.found))
 }
 
@@ -197,6 +199,8 @@ fn scan_key(draft: &mut Draft, words: Words, kind: ValueKind) -> Replied {
 
     let pattern = Options::parse(&words[3..], &[b"match", b"count"])?.pattern;
     let items = draft.items(key).clone();
+    // For a hash or a set this counts all items. It leaves out the second half of a large sorted
+    // set.
     let count = SortedSet { key }.len(draft);
     spend(draft, count + 8 * items.size() / BYTES_PER_STEP)?;
 

@@ -149,7 +149,7 @@ fn mget(draft: &mut Draft, words: Words) -> Replied {
     for name in &words[1..] {
         texts.push(match open(draft, name, ValueKind::String) {
             Ok(key) => size.copy(draft, key, 0)?,
-            Err(_) => size.add(draft, 1, 0).map(|()| Reply::Null)?,
+            Err(_) => size.add_elements(draft, 1).map(|()| Reply::Null)?,
         });
     }
     Ok(Reply::Array(texts))

@@ -1,5 +1,8 @@
 //! What the commands of all types do with values: check their type, copy them into replies, and
 //! count that work.
+//!
+//! Work is counted in the steps of the command's [budget](crate::budget). A function that fails
+//! with [`OVER_BUDGET`] ends the command.
 
 use core::ops::Range;
 
@@ -17,6 +20,12 @@ pub(super) const ELEMENT_BYTES: usize = size_of::<Reply>();
 
 /// The steps of allocating an element of a reply, writing it and freeing it.
 const ELEMENT_STEPS: usize = 6;
+
+/// The steps of looking for a field or a member, besides those of the comparisons.
+pub(super) const LOOKUP_STEPS: usize = 2;
+
+/// The steps of one comparison in a binary search, besides those for the bytes that it reads.
+const COMPARISON_STEPS: usize = 8;
 
 pub(super) const NO_KEY_ERROR: &str = "ERR no such key";
 const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
@@ -39,7 +48,8 @@ pub(super) fn type_name(kind: Option<ValueKind>) -> &'static [u8] {
     }
 }
 
-/// Opens a key that is missing, or has a kind or the large form of that kind.
+/// Opens a key for a command on values of this `kind`. The key may be missing, or have the large
+/// form of the kind. Any other kind is the error `WRONGTYPE`.
 pub(super) fn open(draft: &mut Draft, name: &[u8], kind: ValueKind) -> Checked<KeyId> {
     let key = draft.open(name);
     check_budget(draft)?;
@@ -80,7 +90,7 @@ pub(super) fn check_budget(draft: &mut Draft) -> Checked {
 
 /// The steps of a binary search for a word among so many items.
 pub(super) fn search_steps(count: usize, word: &[u8]) -> usize {
-    (count + 1).ilog2() as usize * (8 + word.len() / BYTES_PER_STEP)
+    (count + 1).ilog2() as usize * (COMPARISON_STEPS + word.len() / BYTES_PER_STEP)
 }
 
 /// The steps of comparing a word with so many items. Only those of its length are read.
@@ -95,6 +105,8 @@ pub(super) struct ReplySize {
 }
 
 impl ReplySize {
+    /// Counts elements whose contents have `bytes` in all. Fails if the reply then exceeds the
+    /// memory or the steps of the budget.
     pub(super) fn add(&mut self, draft: &mut Draft, elements: usize, bytes: usize) -> Checked {
         self.bytes = elements.saturating_mul(ELEMENT_BYTES).saturating_add(self.bytes + bytes);
         if self.bytes > draft.budget.bytes_max() {
@@ -102,6 +114,16 @@ impl ReplySize {
             return Err(OVER_BUDGET);
         }
         spend(draft, elements * ELEMENT_STEPS + bytes / BYTES_PER_STEP)
+    }
+
+    /// Counts elements, without the bytes of their contents.
+    pub(super) fn add_elements(&mut self, draft: &mut Draft, elements: usize) -> Checked {
+        self.add(draft, elements, 0)
+    }
+
+    /// Counts the contents of elements that were counted before.
+    pub(super) fn add_bytes(&mut self, draft: &mut Draft, bytes: usize) -> Checked {
+        self.add(draft, 0, bytes)
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -115,9 +137,9 @@ impl ReplySize {
         key: KeyId,
         range: Range<usize>,
     ) -> Checked {
-        self.add(draft, range.len(), 0)?;
+        self.add_elements(draft, range.len())?;
         let bytes = draft.items(key).range(range).map(<[u8]>::len).sum();
-        self.add(draft, 0, bytes)
+        self.add_bytes(draft, bytes)
     }
 
     /// Counts and copies one item. A missing one is null.

@@ -1,6 +1,10 @@
 //! The times that `TIME` tells. Two readings of the clock never get the same one.
+//!
+//! `TIME` tells microseconds. If the clock shows 5,100 ns and then 5,900 ns, it tells 5 and then 6.
+//! So it can be a little ahead of the clock.
 
-/// If `TIME` is so many microseconds ahead of the clock, that has been set back.
+/// If `TIME` is so many microseconds ahead, the clock must have been set back, and `TIME` follows
+/// it.
 const TOLD_AHEAD_MAX: i64 = 100_000;
 
 /// The last call of `TIME`.

@@ -1,4 +1,6 @@
-//! The table `redis`.
+//! The table `redis`, through which a script performs commands, as in `redis.call('incr',
+//! KEYS[1])`. If the command fails, `redis.call` raises its error, and `redis.pcall` returns it as
+//! a value.
 
 use std::borrow::Cow;
 
@@ -12,7 +14,8 @@ use super::machine::{Failure, Lua, Outcome, Slot, Value};
 use super::settings::Settings;
 use super::{hash_of, replies};
 
-/// To pass a command and its reply. The command counts its own work.
+/// The steps of the [budget](crate::budget) for passing on a command and its reply. The command
+/// counts its own work.
 const STEPS_PER_COMMAND: usize = 20;
 
 /// The argument of `redis.call` that is usually the key.

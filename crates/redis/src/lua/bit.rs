@@ -23,9 +23,13 @@ pub(super) const BIT: Library = Library {
     constants: &[],
 };
 
-/// The low bits of the nearest integer. The sum has them at the end of its mantissa.
+/// Rounds an argument to the nearest integer, and returns the low 32 bits: -1 gives `0xffff_ffff`.
 fn bits(lua: &Lua<'_>, at: Slot) -> Result<u32, Failure> {
-    Ok((lua.number(at)? + (3_u64 << 51) as f64).to_bits() as u32)
+    // Doubles of this size are exactly 1 apart. So adding it rounds a number, and leaves the
+    // integer in the low bits of the sum.
+    const ROUNDER: f64 = (3_u64 << 51) as f64;
+
+    Ok((lua.number(at)? + ROUNDER).to_bits() as u32)
 }
 
 fn give(lua: &Lua<'_>, bits: u32) -> Returned {
@@ -46,7 +50,7 @@ fn shift(lua: &Lua<'_>, shift: fn(u32, u32) -> u32) -> Returned {
     give(lua, shift(bits(lua, 1)?, bits(lua, 2)? % u32::BITS))
 }
 
-/// A negative number of digits asks for capital letters.
+/// `bit.tohex(number, digits)`. Negative `digits` ask for capitals: 255 and -4 give `00FF`.
 fn tohex(lua: &mut Lua<'_>) -> Returned {
     let number = bits(lua, 1)?;
     let digits = if lua.arguments() < 2 { 8 } else { bits(lua, 2)? as i32 };

@@ -10,7 +10,7 @@ const IGNORED_FLAGS: [&[u8]; 4] =
 pub(super) struct Parts<'a> {
     /// It has the flag `no-writes`.
     pub(super) is_read_only: bool,
-    /// The Lua. It has the end of the first line, so that lines keep their numbers.
+    /// The Lua code. It keeps the line break of a `#!lua` line, so that lines keep their numbers.
     pub(super) code: &'a [u8],
 }
 

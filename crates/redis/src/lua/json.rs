@@ -41,7 +41,7 @@ pub(super) const CJSON: Library = Library {
 
 fn encode_number_precision(lua: &mut Lua<'_>) -> Returned {
     let json_digits =
-        setting(lua, 1, lua.settings().json_digits as i32, 1..=LUA_DIGITS as i32)? as usize;
+        push_setting(lua, 1, lua.settings().json_digits as i32, 1..=LUA_DIGITS as i32)? as usize;
     lua.set_settings(Settings { json_digits, ..lua.settings() });
     lua.give_pushed()
 }
@@ -56,14 +56,15 @@ fn encode_sparse_array(lua: &mut Lua<'_>) -> Returned {
     };
     lua.push(Value::Bool(becomes_object))?;
 
-    let ratio = setting(lua, 2, old.ratio, 0..=i32::MAX)?;
-    let safe = setting(lua, 3, old.safe, 0..=i32::MAX)?;
+    let ratio = push_setting(lua, 2, old.ratio, 0..=i32::MAX)?;
+    let safe = push_setting(lua, 3, old.safe, 0..=i32::MAX)?;
     lua.set_settings(Settings { sparse: Sparse { becomes_object, ratio, safe }, ..lua.settings() });
     lua.give_pushed()
 }
 
-/// Reads the new value of a setting, and pushes it.
-fn setting(
+/// Reads the new value of a setting from the argument `at`, or keeps `old` if there is none. Pushes
+/// the value as a result for the script, and returns it.
+fn push_setting(
     lua: &Lua<'_>,
     at: Slot,
     old: i32,

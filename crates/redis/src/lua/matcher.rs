@@ -1,10 +1,15 @@
 //! Matches Lua's patterns. Unlike Lua's own matcher, it counts its steps and limits its depth.
+//!
+//! It backtracks by recursion. To match `%d+0` in `100`, `%d+` first takes all three digits. The
+//! rest of the pattern then fails, so `%d+` gives one digit back. A *class* is a piece of a pattern
+//! that matches one byte: `a`, `.`, `%d` or `[a-f]`. Steps are those of the
+//! [budget](crate::budget).
 
 /// As in Lua.
 const CAPTURES_MAX: usize = 32;
 
-/// The most items of a pattern that may wait to try something else. Later versions of Lua have it
-/// too.
+/// The deepest recursion. Each parenthesis and each repetition in a pattern can add a level. Later
+/// versions of Lua have such a limit too.
 const DEPTH_MAX: usize = 200;
 
 /// Why there is no answer.
@@ -51,39 +56,39 @@ impl<'a> Matcher<'a> {
     }
 
     /// Counts the steps of reading so many bytes.
-    fn count(&self, bytes: usize) -> Result<(), Stop> {
+    fn spend_on_bytes(&self, bytes: usize) -> Result<(), Stop> {
         if (self.spend)(1 + bytes / 4) { Ok(()) } else { Err(Stop::Budget) }
     }
 
     /// Whether the byte at an offset belongs to a class.
-    fn has(&self, at: usize, class: &[u8]) -> Result<bool, Stop> {
-        self.count(class.len())?;
+    fn class_matches(&self, at: usize, class: &[u8]) -> Result<bool, Stop> {
+        self.spend_on_bytes(class.len())?;
         Ok(self.text.get(at).is_some_and(|&byte| is_in_class(byte, class)))
     }
 
-    /// Matches what is left of a pattern. `depth` items before it wait to try something else.
+    /// Matches what is left of a pattern. `depth` is the depth of the recursion.
     fn match_rest(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> Matched {
         if depth > DEPTH_MAX {
             return Err(Stop::Invalid("pattern too complex"));
         }
 
         loop {
-            self.count(0)?;
+            self.spend_on_bytes(0)?;
             let (end, rest) = match pattern {
                 [] => return Ok(Some(at)),
                 [b'$'] => return Ok((at == self.text.len()).then_some(at)),
                 [b'(', b')', rest @ ..] => {
-                    return self.open(Capture::Position(at), at, rest, depth);
+                    return self.open_capture(Capture::Position(at), at, rest, depth);
                 }
-                [b'(', rest @ ..] => return self.open(Capture::Open(at), at, rest, depth),
-                [b')', rest @ ..] => return self.close(at, rest, depth),
+                [b'(', rest @ ..] => return self.open_capture(Capture::Open(at), at, rest, depth),
+                [b')', rest @ ..] => return self.close_capture(at, rest, depth),
                 [b'%', b'b', open, close, rest @ ..] => (self.balanced(at, *open, *close)?, rest),
                 [b'%', b'b', ..] => return Err(Stop::Invalid("unbalanced pattern")),
                 [b'%', b'f', rest @ ..] => self.frontier(at, rest)?,
-                [b'%', digit @ b'0'..=b'9', rest @ ..] => (self.repeated(at, *digit)?, rest),
+                [b'%', digit @ b'0'..=b'9', rest @ ..] => (self.back_reference(at, *digit)?, rest),
                 _ => match split_class(pattern)? {
                     (class, [b'?', rest @ ..]) => {
-                        if self.has(at, class)?
+                        if self.class_matches(at, class)?
                             && let Some(end) = self.match_rest(at + 1, rest, depth + 1)?
                         {
                             return Ok(Some(end));
@@ -93,7 +98,7 @@ impl<'a> Matcher<'a> {
                     (class, [b'*', rest @ ..]) => return self.longest(at, 0, class, rest, depth),
                     (class, [b'+', rest @ ..]) => return self.longest(at, 1, class, rest, depth),
                     (class, [b'-', rest @ ..]) => return self.shortest(at, class, rest, depth),
-                    (class, rest) => (self.has(at, class)?.then_some(at + 1), rest),
+                    (class, rest) => (self.class_matches(at, class)?.then_some(at + 1), rest),
                 },
             };
 
@@ -113,7 +118,7 @@ impl<'a> Matcher<'a> {
         depth: usize,
     ) -> Matched {
         let mut last = at;
-        while self.has(last, class)? {
+        while self.class_matches(last, class)? {
             last += 1;
         }
 
@@ -129,7 +134,7 @@ impl<'a> Matcher<'a> {
     fn shortest(&mut self, mut at: usize, class: &[u8], rest: &[u8], depth: usize) -> Matched {
         loop {
             let end = self.match_rest(at, rest, depth + 1)?;
-            if end.is_some() || !self.has(at, class)? {
+            if end.is_some() || !self.class_matches(at, class)? {
                 return Ok(end);
             }
             at += 1;
@@ -137,7 +142,7 @@ impl<'a> Matcher<'a> {
     }
 
     /// `(`: begins a capture, and undoes that if the rest does not match.
-    fn open(&mut self, capture: Capture, at: usize, rest: &[u8], depth: usize) -> Matched {
+    fn open_capture(&mut self, capture: Capture, at: usize, rest: &[u8], depth: usize) -> Matched {
         if self.captures.len() >= CAPTURES_MAX {
             return Err(Stop::Invalid("too many captures"));
         }
@@ -151,7 +156,7 @@ impl<'a> Matcher<'a> {
     }
 
     /// `)`: ends the last open capture, and undoes that if the rest does not match.
-    fn close(&mut self, at: usize, rest: &[u8], depth: usize) -> Matched {
+    fn close_capture(&mut self, at: usize, rest: &[u8], depth: usize) -> Matched {
         let last_open = self.captures.iter().enumerate().rev().find_map(|(index, capture)| {
             if let Capture::Open(start) = capture { Some((index, *start)) } else { None }
         });
@@ -165,7 +170,8 @@ impl<'a> Matcher<'a> {
         Ok(end)
     }
 
-    /// `%b()`.
+    /// `%b()`: matches from an `open` byte to the `close` that balances it, such as all of
+    /// `(a(b))`.
     fn balanced(&self, at: usize, open: u8, close: u8) -> Matched {
         if self.text.get(at) != Some(&open) {
             return Ok(None);
@@ -180,11 +186,12 @@ impl<'a> Matcher<'a> {
             }
             unclosed == 0
         });
-        self.count(length.unwrap_or(self.text.len() - at))?;
+        self.spend_on_bytes(length.unwrap_or(self.text.len() - at))?;
         Ok(length.map(|length| at + length + 2))
     }
 
-    /// `%f[set]`. It also returns the pattern after the set.
+    /// `%f[set]`: matches the empty text between a byte outside the set and one inside. Both ends
+    /// of the text count as a zero byte. It also returns the pattern after the set.
     fn frontier<'p>(
         &self,
         at: usize,
@@ -195,16 +202,16 @@ impl<'a> Matcher<'a> {
         }
 
         let (set, rest) = split_class(pattern)?;
-        self.count(2 * set.len())?;
+        self.spend_on_bytes(2 * set.len())?;
         let has = |at: usize| is_in_class(self.text.get(at).copied().unwrap_or(0), set);
         Ok(((!has(at.wrapping_sub(1)) && has(at)).then_some(at), rest))
     }
 
-    /// `%1`.
-    fn repeated(&self, at: usize, digit: u8) -> Matched {
+    /// `%1` to `%9`: matches the text of that capture once more.
+    fn back_reference(&self, at: usize, digit: u8) -> Matched {
         match self.captures.get(usize::from(digit.wrapping_sub(b'1'))) {
             Some(&Capture::Text(start, end)) => {
-                self.count((end - start) / 4)?;
+                self.spend_on_bytes((end - start) / 4)?;
                 Ok(self.text[at..].starts_with(&self.text[start..end]).then_some(at + end - start))
             }
             Some(Capture::Position(_)) => Ok(None),

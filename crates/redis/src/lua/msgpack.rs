@@ -13,6 +13,10 @@ const PACKED_DEPTH_MAX: usize = 16;
 /// Input that is nested more deeply is an error.
 const UNPACKED_DEPTH_MAX: usize = 200;
 
+/// The steps of the [budget](crate::budget) for packing one value, and for unpacking one.
+const PACK_STEPS: usize = 2;
+const UNPACK_STEPS: usize = 4;
+
 const FIXMAP: u8 = 0x80;
 const FIXARRAY: u8 = 0x90;
 const FIXSTR: u8 = 0xa0;
@@ -72,7 +76,8 @@ fn write(lua: &mut Lua<'_>, at: Slot, depth: usize, out: &mut Vec<u8>) -> Result
     write_head(lua, head, out)
 }
 
-/// How a value begins: with a tag, and a number in so many bytes.
+/// How a packed value begins: with a tag, and a number in so many bytes. A text of 300 bytes begins
+/// with [`STR_16`] and the number 300 in 2 bytes.
 #[derive(Clone, Copy)]
 struct Head {
     tag: u8,
@@ -88,7 +93,7 @@ impl Head {
 
 fn write_head(lua: &Lua<'_>, head: Head, out: &mut Vec<u8>) -> Result<(), Failure> {
     out.push(head.tag);
-    lua.spend(2)?;
+    lua.spend(PACK_STEPS)?;
     lua.append(out, &head.number.to_be_bytes()[size_of::<u64>() - head.bytes..])
 }
 
@@ -123,8 +128,8 @@ fn write_table(
     depth: usize,
     out: &mut Vec<u8>,
 ) -> Result<(), Failure> {
-    let (count, last) = lua.count_keys(table)?;
-    let is_array = last == count as f64;
+    let (count, largest_key) = lua.count_keys(table)?;
+    let is_array = largest_key == count as f64;
     let head = match count {
         0..16 => Head::only(count as u8 | if is_array { FIXARRAY } else { FIXMAP }),
         16..0x1_0000 => {
@@ -166,7 +171,7 @@ fn take_number(input: &mut &[u8], bytes: u64) -> Result<u64, Failure> {
 
 /// Pushes the next value.
 fn read(lua: &mut Lua<'_>, input: &mut &[u8], depth: usize) -> Result<(), Failure> {
-    lua.spend(4)?;
+    lua.spend(UNPACK_STEPS)?;
     if depth > UNPACKED_DEPTH_MAX {
         return fail("Too many nested data structures in input.");
     }

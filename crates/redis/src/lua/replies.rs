@@ -1,4 +1,8 @@
 //! Replies to values of Lua, and back, by Redis' rules.
+//!
+//! The reply to `redis.call` becomes a value: `+OK` becomes the table `{ok = 'OK'}`. What the
+//! script returns becomes a reply: `{1, 2.9, nil, 4}` becomes the array 1, 2, because numbers are
+//! truncated and an array ends at the first nil.
 
 use crate::number_text::{LUA_DIGITS, REDIS_DIGITS, general};
 use crate::reply::{Reply, Version};

@@ -1,4 +1,7 @@
 //! Lua's string library. The functions with patterns are ours, and so is `rep`.
+//!
+//! Ours count their work in the steps of the script's [budget](crate::budget). A function that
+//! *guards* one of Lua's only counts the steps, and leaves the work to [`Outcome::Original`].
 
 use std::ops::Range;
 
@@ -83,9 +86,13 @@ impl<'a> Found<'a> {
         }
     }
 
-    /// Pushes the captures, but at least so many, and returns their number.
-    fn push(&self, lua: &Lua<'_>, least: usize) -> Result<Slot, Failure> {
-        let count = self.captures.len().max(least);
+    /// Pushes all captures, or the whole match if there are none. Returns the number of values.
+    fn push_captures_or_match(&self, lua: &Lua<'_>) -> Result<Slot, Failure> {
+        self.push_captures(lua, self.captures.len().max(1))
+    }
+
+    /// Pushes the first `count` captures, and returns their number.
+    fn push_captures(&self, lua: &Lua<'_>, count: usize) -> Result<Slot, Failure> {
         for index in 0..count {
             lua.push(self.capture(index)?)?;
         }
@@ -109,7 +116,8 @@ fn search<'a>(lua: &Lua<'a>, pattern: &[u8], from: usize) -> Result<Option<Found
     }
 }
 
-/// The offset that the third argument names.
+/// The offset at which a search begins. The third argument counts from 1, or from the end if it is
+/// negative: in a text of 5 bytes, both 4 and -2 mean the offset 3.
 fn start(lua: &Lua<'_>, text: &[u8]) -> Result<usize, Failure> {
     let position = lua.integer_or(3, 1)?;
     let length = text.len() as i64;
@@ -134,7 +142,7 @@ fn find(lua: &mut Lua<'_>) -> Returned {
     let Some(found) = found else { return lua.give(Value::Nil) };
     lua.push(Value::Number(found.range.start as f64 + 1.0))?;
     lua.push(Value::Number(found.range.end as f64))?;
-    found.push(lua, 0)?;
+    found.push_captures(lua, found.captures.len())?;
     lua.give_pushed()
 }
 
@@ -163,12 +171,13 @@ fn first_match(lua: &mut Lua<'_>) -> Returned {
     let text = lua.text(1)?;
     let pattern = pattern(lua)?;
     match search(lua, pattern, start(lua, text)?)? {
-        Some(found) => found.push(lua, 1).map(Outcome::Values),
+        Some(found) => found.push_captures_or_match(lua).map(Outcome::Values),
         None => lua.give(Value::Nil),
     }
 }
 
-/// The iterator owns a table with the text, the pattern and the next offset.
+/// `string.gmatch(text, pattern)`. It returns [`next_match`] as an iterator, which owns a table
+/// with the text, the pattern and the next offset.
 fn gmatch(lua: &mut Lua<'_>) -> Returned {
     let _ = lua.text(1)?;
     let pattern = pattern(lua)?;
@@ -199,7 +208,7 @@ fn next_match(lua: &mut Lua<'_>) -> Returned {
     let Some(found) = Found::search(lua, text, pattern, from as usize..text.len() + 1)? else {
         return Ok(Outcome::Values(0));
     };
-    let values = found.push(lua, 1)?;
+    let values = found.push_captures_or_match(lua)?;
     lua.push(Value::Number(found.next_start() as f64))?;
     lua.set_element(own, OWN_OFFSET)?;
     Ok(Outcome::Values(values))
@@ -279,7 +288,7 @@ fn replace_by_script(
         lua.call(2, 1)?;
     } else {
         lua.push_copy(REPLACEMENT)?;
-        let captures = found.push(lua, 1)?;
+        let captures = found.push_captures_or_match(lua)?;
         lua.call(captures, 1)?;
     }
 
@@ -302,7 +311,8 @@ fn append_value(lua: &Lua<'_>, out: &mut Vec<u8>, value: Value<'_>) -> Result<()
     }
 }
 
-/// Lua's own repeats an empty string two thousand million times without a pause.
+/// `string.rep(text, times)`. It replaces Lua's own function, which would loop up to two thousand
+/// million times for an empty string, without counting a step.
 fn rep(lua: &mut Lua<'_>) -> Returned {
     let text = lua.text(1)?;
     let times = (lua.integer(2)? as i32).max(0) as usize;

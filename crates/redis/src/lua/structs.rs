@@ -1,4 +1,7 @@
 //! The library `struct`: values to binary records, and back. Sizes are those of 64-bit Linux.
+//!
+//! A format has a letter for each field. In `struct.pack(">HB", 258, 3)`, `>` chooses big-endian
+//! order, `H` is an unsigned integer of two bytes and `B` of one. The result is the bytes 1, 2, 3.
 
 use super::arguments::{Returned, before_nul, fail, refuse, truncated};
 use super::library::Library;
@@ -19,7 +22,8 @@ enum Kind {
     Unsigned,
     Float,
     Padding,
-    /// A string of a fixed size. With size 0, it is as long as the value, or as the number before.
+    /// A string of a fixed size, such as `c5`. For `c0`, `pack` writes the whole string, and
+    /// `unpack` takes the length from the number that it has just unpacked.
     Fixed,
     /// A string that ends with a zero byte.
     Terminated,
@@ -54,7 +58,7 @@ impl<'a> Format<'a> {
                 b'b' | b'B' => (integer, 1),
                 b'h' | b'H' => (integer, 2),
                 b'l' | b'L' | b'T' => (integer, 8),
-                b'i' | b'I' => match self.number(4)? {
+                b'i' | b'I' => match self.take_number_or(4)? {
                     size @ ..=INTEGER_BYTES_MAX => (integer, size),
                     size => {
                         let most = INTEGER_BYTES_MAX;
@@ -66,7 +70,7 @@ impl<'a> Format<'a> {
                 b'f' => (Kind::Float, 4),
                 b'd' => (Kind::Float, 8),
                 b'x' => (Kind::Padding, 1),
-                b'c' => (Kind::Fixed, self.number(1)?),
+                b'c' => (Kind::Fixed, self.take_number_or(1)?),
                 b's' => (Kind::Terminated, 0),
                 _ => {
                     self.set_option(letter)?;
@@ -74,6 +78,8 @@ impl<'a> Format<'a> {
                 }
             };
 
+            // A field is aligned to its size, but to no more than the format's alignment. After
+            // `!4`, a double that would begin at offset 5 gets a gap of 3.
             let mask = if kind == Kind::Fixed { 0 } else { size.clamp(1, self.alignment) - 1 };
             let gap = (mask + 1 - (offset & mask)) & mask;
             return Ok(Some(Field { kind, size, gap }));
@@ -85,7 +91,7 @@ impl<'a> Format<'a> {
         match letter {
             b' ' => {}
             b'<' | b'>' => self.is_big_endian = letter == b'>',
-            b'!' => match self.number(8)? {
+            b'!' => match self.take_number_or(8)? {
                 alignment if alignment.is_power_of_two() => self.alignment = alignment,
                 other => return fail(&format!("alignment {other} is not a power of 2")),
             },
@@ -95,7 +101,7 @@ impl<'a> Format<'a> {
     }
 
     /// Reads the digits after a letter, if there are any.
-    fn number(&mut self, default: usize) -> Result<usize, Failure> {
+    fn take_number_or(&mut self, default: usize) -> Result<usize, Failure> {
         let digits = self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
         let next = |sum: i32, digit: &u8| sum.checked_mul(10)?.checked_add((digit - b'0').into());
         match self.rest.split_off(..digits).unwrap_or_default().iter().try_fold(0, next) {
@@ -106,7 +112,7 @@ impl<'a> Format<'a> {
     }
 
     /// Turns little-endian bytes into the format's order, or back.
-    fn order(&self, bytes: &mut [u8]) {
+    fn reorder(&self, bytes: &mut [u8]) {
         if self.is_big_endian {
             bytes.reverse();
         }
@@ -155,7 +161,7 @@ fn pack(lua: &mut Lua<'_>) -> Returned {
         };
 
         bytes[..8].copy_from_slice(&bits.to_le_bytes());
-        format.order(&mut bytes[..size]);
+        format.reorder(&mut bytes[..size]);
         lua.append(&mut out, &bytes[..size])?;
     }
     lua.give(Value::Text(&out))
@@ -196,7 +202,7 @@ fn unpack(lua: &mut Lua<'_>) -> Returned {
                 lua.push(Value::Text(text))?;
                 size = text.len() + 1;
             }
-            _ => _ = lua.push(Value::Number(number(&format, kind, bytes)))?,
+            _ => _ = lua.push(Value::Number(unpack_number(&format, kind, bytes)))?,
         }
         offset += size;
     }
@@ -205,10 +211,10 @@ fn unpack(lua: &mut Lua<'_>) -> Returned {
     lua.give_pushed()
 }
 
-fn number(format: &Format<'_>, kind: Kind, bytes: &[u8]) -> f64 {
+fn unpack_number(format: &Format<'_>, kind: Kind, bytes: &[u8]) -> f64 {
     let mut all = [0; INTEGER_BYTES_MAX];
     all[..bytes.len()].copy_from_slice(bytes);
-    format.order(&mut all[..bytes.len()]);
+    format.reorder(&mut all[..bytes.len()]);
 
     let bits = u64::from_le_bytes(core::array::from_fn(|at| all[at]));
     let unused = 64 - 8 * bytes.len().clamp(1, 8);

@@ -1,5 +1,10 @@
 //! Frames to requests. Each frame is decoded here, and its request is resolved at once. Most checks
 //! take a shorter way: see `plain.rs`.
+//!
+//! A client may send many frames at once. This file puts them into a [`ReplyQueue`], and `reply.rs`
+//! then writes the replies. A request names a [`Handle`] of the policy by its number. To *resolve*
+//! the request is to find the counters that it concerns. A permit is *tied* if it is released when
+//! the connection closes.
 
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::permit::PermitId;
@@ -44,6 +49,8 @@ impl Session {
         }
 
         let has_reply = message.wants_reply();
+        // `Request::decode` reads neither USAGE nor a request with a trailer, so these are tried
+        // when it fails.
         let parsed = match Request::decode(&message) {
             Ok(request) => self.parse_request(queue, context, call, &message, request),
             Err(_) if message.op == Op::USAGE => self.answer_usage(queue, context, frame),
@@ -263,7 +270,7 @@ impl Session {
             Request::CheckInline(ref check) => {
                 context.check_forwarding(check.no_forward)?;
                 let charges: Result<Vec<Charge>, RequestError> =
-                    check.limits.iter().map(|limit| context.charge(&limit)).collect();
+                    check.limits.iter().map(|limit| context.inline_charge(&limit)).collect();
                 form = check.form;
                 tied = check.tied;
                 deadline_nanos = check.deadline_nanos;
@@ -280,10 +287,10 @@ impl Session {
 
         // A request that does not fit the policy has its outcome now, and will get no permit.
         tied &= context.decider.resolve(requests, at, context.view).is_ok();
-        let is_last = message.flags.contains(Flags::LAST_TRY);
-        if deadline_nanos.is_some() || is_last || self.retries_after.is_some() {
+        let is_last_try = message.flags.contains(Flags::LAST_TRY);
+        if deadline_nanos.is_some() || is_last_try || self.retries_after.is_some() {
             let attempt = match self.retries_after {
-                _ if is_last => Attempt::Last,
+                _ if is_last_try => Attempt::Last,
                 Some(_) if message.wants_reply() => Attempt::NotLast,
                 _ => Attempt::Unmarked,
             };
@@ -292,7 +299,7 @@ impl Session {
         }
 
         if tied {
-            if let Err(error) = self.check_room_for_tied(queue.tied, context) {
+            if let Err(error) = self.make_room_for_tied(queue.tied, context) {
                 queue.requests.withdraw(at);
                 return Err(error);
             }
@@ -305,9 +312,11 @@ impl Session {
         Ok(())
     }
 
-    /// Notes how long the client waits for a request. While one read waits for the log, the
-    /// connection reads no other. So all requests of a client that retries get a time, or they
-    /// would delay its last tries.
+    /// Notes how long the client waits for a request. `within` is the time that the request states.
+    ///
+    /// While the requests of one read wait for the cluster's log, the connection reads no more
+    /// frames. So if the client retries, even its requests without a deadline must be answered in
+    /// time. Otherwise they would delay a last try that it sends behind them.
     fn set_deadline<F: FnMut() -> Now>(
         &mut self,
         requests: &mut Requests,
@@ -333,7 +342,7 @@ impl Session {
 
     /// Checks that the connection has capacity for one more tied permit, beside the `queued` ones
     /// that this read may bring. If it has none, permits that have expired are dropped first.
-    fn check_room_for_tied<F: FnMut() -> Now>(
+    fn make_room_for_tied<F: FnMut() -> Now>(
         &mut self,
         queued: usize,
         context: &Context<'_, F>,
@@ -413,22 +422,23 @@ impl<F: FnMut() -> Now> Context<'_, F> {
                 let handle = self.allowed_handle(access, set.handle, set.layout)?;
                 let id = set.id.map(convert::request_id);
                 with_values(handle, &set.values, |values| {
-                    requests.amend(handle, &part(values), set.limit, Amend::Set(set.used), id)
+                    let part = part_without_costs(values);
+                    requests.amend(handle, &part, set.limit, Amend::Set(set.used), id)
                 })?
             }
             Request::Adjust(adjust) => {
                 let handle = self.allowed_handle(access, adjust.handle, adjust.layout)?;
                 let id = adjust.id.map(convert::request_id);
                 let amend = convert::amend(adjust.units, adjust.charged_at);
-                let is_alone = message.flags.contains(Flags::ONLY);
-                if is_alone && adjust.limit.is_none() {
+                let is_only_this_link = message.flags.contains(Flags::ONLY);
+                if is_only_this_link && adjust.limit.is_none() {
                     return Err(RequestError::OnlyWithoutLimit);
                 }
 
                 let at = with_values(handle, &adjust.values, |values| {
-                    requests.amend(handle, &part(values), adjust.limit, amend, id)
+                    requests.amend(handle, &part_without_costs(values), adjust.limit, amend, id)
                 })?;
-                if is_alone {
+                if is_only_this_link {
                     requests.item_mut(at).set_only();
                 }
                 at
@@ -443,12 +453,12 @@ impl<F: FnMut() -> Now> Context<'_, F> {
                 })?
             }
             Request::SetInline(set) => {
-                let charge = self.charge(&set.limit)?;
+                let charge = self.inline_charge(&set.limit)?;
                 let id = set.id.map(convert::request_id);
                 requests.amend_inline(charge, Amend::Set(charge.cost), id)
             }
             Request::AdjustInline(adjust) => {
-                let charge = self.charge(&adjust.limit)?;
+                let charge = self.inline_charge(&adjust.limit)?;
                 let id = adjust.id.map(convert::request_id);
                 requests.amend_inline(charge, convert::amend(adjust.units, adjust.charged_at), id)
             }
@@ -483,7 +493,8 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         leader.map_or(Ok(()), |leader| Err(RequestError::NotLeader(leader)))
     }
 
-    fn charge(&self, limit: &request::InlineLimit<'_>) -> Result<Charge, RequestError> {
+    /// The charge for a limit that the request itself describes. Nothing is charged yet.
+    fn inline_charge(&self, limit: &request::InlineLimit<'_>) -> Result<Charge, RequestError> {
         convert::charge(self.decider.service.inline(), limit).map_err(RequestError::Quota)
     }
 
@@ -524,10 +535,11 @@ impl<F: FnMut() -> Now> Context<'_, F> {
     }
 }
 
-fn part<'a>(values: &'a [Option<&'a [u8]>]) -> RequestPart<'a> {
+fn part_without_costs<'a>(values: &'a [Option<&'a [u8]>]) -> RequestPart<'a> {
     RequestPart { request: policy::Request { values, costs: &[] }, limits: None }
 }
 
+/// The handle with this number. It is stale if its layout is not the one that the client knows.
 #[inline]
 fn handle_of(loaded: &LoadedPolicy, number: u32, layout: u64) -> Result<&Handle, RequestError> {
     let handle = loaded.policy.handle(number).ok_or(RequestError::UnknownHandle(number))?;

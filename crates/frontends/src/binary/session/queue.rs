@@ -66,6 +66,7 @@ impl ReplyQueue {
     pub(super) fn push_encoded<R>(&mut self, write: impl FnOnce(&mut Vec<u8>) -> R) -> R {
         let written = write(&mut self.encoded);
         let source = ReplySource::Encoded(self.encoded.len() as u32);
+        // The bytes are whole frames already, so `call` and `op` are only placeholders.
         self.replies.push(QueuedReply { call: 0, source, op: Op::PING });
         written
     }

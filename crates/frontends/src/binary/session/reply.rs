@@ -1,5 +1,9 @@
 //! Outcomes to replies. The service decides the queue's requests here, one after the other, unless
 //! the cluster has decided them before.
+//!
+//! `parse.rs` has filled a [`ReplyQueue`] from the frames of one read. The functions here build a
+//! [`ReplyBody`] for each request, and pass it to a closure `write`, which appends it as a frame or
+//! as an item of a batch. `at` is the index of a request among the queue's [`Requests`].
 
 use tollkeeper_engine::decision::{Decision, Verdict};
 use tollkeeper_engine::reservation::Receipt;
@@ -90,6 +94,8 @@ impl Session {
         let mut replies = replies.iter();
         while let Some(reply) = replies.next() {
             match reply.source {
+                // The guard decides the check and writes its reply. If the table refuses the check,
+                // it goes on to the last arm.
                 ReplySource::Direct(ref plain)
                     if context.reply_to_plain(direct, plain, reply.call, out) => {}
                 ReplySource::Encoded(end) => {
@@ -108,10 +114,10 @@ impl Session {
                     }
                 }
                 _ => {
-                    let is_last = replies.len() == 0 && *closes;
+                    let is_last_before_close = replies.len() == 0 && *closes;
                     let start = out.len();
                     self.reply_to(requests, errors, context, reply, |body| match body {
-                        ReplyBody::Error(error) if is_last => {
+                        ReplyBody::Error(error) if is_last_before_close => {
                             ReplyBody::Error(&error.closing()).encode(reply.op, reply.call, out);
                         }
                         _ => body.encode(reply.op, reply.call, out),
@@ -183,7 +189,7 @@ impl Session {
         self.reply_to(requests, errors, context, item, |body| body.push(item.op, response));
     }
 
-    /// Decides one request and passes its reply to `take`. A request that wants no reply is only
+    /// Decides one request and passes its reply to `write`. A request that wants no reply is only
     /// decided.
     #[inline(never)]
     fn reply_to<F: FnMut() -> Now>(
@@ -192,14 +198,14 @@ impl Session {
         errors: &[RequestError],
         context: &mut Context<'_, F>,
         reply: &QueuedReply,
-        take: impl FnOnce(ReplyBody<'_>),
+        write: impl FnOnce(ReplyBody<'_>),
     ) {
         let (at, form, silent) = match reply.source {
             ReplySource::Request { at, form, silent } => (at as usize, form, silent),
-            // The table has refused it.
+            // The table has refused this direct check, so it becomes an ordinary request.
             ReplySource::Direct(plain) => (context.add_plain(requests, plain), Form::TERSE, false),
             ReplySource::Error(index) => {
-                return context.reply_with_error(errors[index as usize], None, false, take);
+                return context.reply_with_error(errors[index as usize], None, false, write);
             }
             ReplySource::Encoded(_) | ReplySource::Batch { .. } => return,
         };
@@ -213,21 +219,22 @@ impl Session {
                 }
                 let receipt =
                     if reply.op == Op::RESERVE { requests.item(at).receipt() } else { None };
-                return context.reply_to_check(requests, at, form, decision, receipt, take);
+                return context.reply_to_check(requests, at, form, decision, receipt, write);
             }
-            // After an error, the client would follow the handle's `when_unavailable`.
+            // These are sent as an allow or a denial. After an error reply, the client would choose
+            // by itself, following the handle's `when_unavailable`.
             ItemOutcome::FailedOpen(_) | ItemOutcome::Failed(Problem::DeniedInEmergency) => {
-                return context.reply_to_undecided_check(requests, at, form, provenance, take);
+                return context.reply_to_undecided_check(requests, at, form, provenance, write);
             }
             ItemOutcome::Failed(problem) => {
-                return context.reply_with_problem(requests, at, problem, silent, take);
+                return context.reply_with_problem(requests, at, problem, silent, write);
             }
             ItemOutcome::BadLease(error) => {
-                return context.reply_with_error(RequestError::Quota(error), None, silent, take);
+                return context.reply_with_error(RequestError::Quota(error), None, silent, write);
             }
             ItemOutcome::Reservation(_) if silent => return,
             ItemOutcome::Reservation(receipt) => {
-                return reply_to_follow_up(requests, at, receipt, provenance, take);
+                return reply_to_follow_up(requests, at, receipt, provenance, write);
             }
             ItemOutcome::Amended(counters, _) => {
                 ReplyBody::Amend(SetAnswer { counters: counters as u32, provenance })
@@ -250,7 +257,7 @@ impl Session {
             ItemOutcome::Pending => return,
         };
         if !silent {
-            take(body);
+            write(body);
         }
     }
 }
@@ -262,7 +269,7 @@ fn reply_to_follow_up(
     at: usize,
     receipt: &Receipt,
     provenance: Provenance,
-    take: impl FnOnce(ReplyBody<'_>),
+    write: impl FnOnce(ReplyBody<'_>),
 ) {
     let state = convert::reservation_state(receipt.state);
     let totals = requests.item(at).totals().iter().filter(|_| state.is_open());
@@ -270,7 +277,7 @@ fn reply_to_follow_up(
     let expires_nanos = receipt.expires_after.get();
     let granted = granted[..].into();
     let answer = FollowUpAnswer { state, provenance, expires_nanos, granted };
-    take(ReplyBody::FollowUp(&answer));
+    write(ReplyBody::FollowUp(&answer));
 }
 
 impl<F: FnMut() -> Now> Context<'_, F> {
@@ -307,17 +314,17 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         at: usize,
         problem: Problem,
         silent: bool,
-        take: impl FnOnce(ReplyBody<'_>),
+        write: impl FnOnce(ReplyBody<'_>),
     ) {
         let handle = requests.item(at).handle(self.view.loaded).map(policy::Handle::number);
-        let found = match problem {
+        let bad_value = match problem {
             Problem::Resolve(ResolveError::BadAttribute { slot, .. }) => {
                 requests.item(at).value(slot)
             }
             _ => None,
         };
         let error = RequestError::Problem(handle.unwrap_or_default(), problem);
-        self.reply_with_error(error, found, silent, take);
+        self.reply_with_error(error, bad_value, silent, write);
     }
 
     /// Counts an error, and replies with it unless the request is `silent`.
@@ -325,22 +332,22 @@ impl<F: FnMut() -> Now> Context<'_, F> {
     fn reply_with_error(
         &self,
         error: RequestError,
-        found: Option<&[u8]>,
+        bad_value: Option<&[u8]>,
         silent: bool,
-        take: impl FnOnce(ReplyBody<'_>),
+        write: impl FnOnce(ReplyBody<'_>),
     ) {
         self.decider.cells.errors.add(1);
-        error.with_reply(self.view.loaded, found, |error| {
+        error.with_reply(self.view.loaded, bad_value, |error| {
             if !silent {
-                take(ReplyBody::Error(error));
+                write(ReplyBody::Error(error));
             }
         });
     }
 
     /// Where and when a request was decided: by the cluster's log, or by this node just now.
-    fn provenance(&self, at: Option<LogPosition>) -> Provenance {
+    fn provenance(&self, position: Option<LogPosition>) -> Provenance {
         let here = || LogPosition { now: self.stamp.now(), ..LogPosition::default() };
-        convert::provenance(self.view.loaded.policy.version(), at.unwrap_or_else(here))
+        convert::provenance(self.view.loaded.policy.version(), position.unwrap_or_else(here))
     }
 
     /// Replies to a check that was decided.
@@ -352,7 +359,7 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         form: Form,
         decision: &Decision,
         receipt: Option<&Receipt>,
-        take: impl FnOnce(ReplyBody<'_>),
+        write: impl FnOnce(ReplyBody<'_>),
     ) {
         let readings = requests.item(at).readings();
         let index_of = |reading: usize| requests.item(at).limit_index(reading);
@@ -377,12 +384,12 @@ impl<F: FnMut() -> Now> Context<'_, F> {
             let expires_nanos = receipt.expires_after.get();
             let receipt = Some(WireReceipt { id, expires_nanos, granted: granted[..].into() });
             let answer = Answer { receipt, ..answer };
-            return self.reply_in_form(requests, at, form, answer, decision.now, take);
+            return self.reply_in_form(requests, at, form, answer, decision.now, write);
         }
         if form == Form::TERSE {
-            return take(ReplyBody::Check(&answer));
+            return write(ReplyBody::Check(&answer));
         }
-        self.reply_in_form(requests, at, form, answer, decision.now, take);
+        self.reply_in_form(requests, at, form, answer, decision.now, write);
     }
 
     /// Adds account and tier to the reply at `start`, if that is a decision with numbers.
@@ -424,7 +431,7 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         at: usize,
         form: Form,
         provenance: Provenance,
-        take: impl FnOnce(ReplyBody<'_>),
+        write: impl FnOnce(ReplyBody<'_>),
     ) {
         let failed_open = matches!(requests.item(at).outcome(), ItemOutcome::FailedOpen(_));
         let terse = Terse {
@@ -435,7 +442,7 @@ impl<F: FnMut() -> Now> Context<'_, F> {
             retry: if failed_open { WireRetry::None } else { WireRetry::OnOthers(None) },
             provenance,
         };
-        self.reply_in_form(requests, at, form, terse.into(), self.stamp.now(), take);
+        self.reply_in_form(requests, at, form, terse.into(), self.stamp.now(), write);
     }
 
     /// Adds what the client asked for with `form`: the limits' numbers, the rendered response for a
@@ -447,14 +454,15 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         form: Form,
         answer: Answer<'_>,
         now: Now,
-        take: impl FnOnce(ReplyBody<'_>),
+        write: impl FnOnce(ReplyBody<'_>),
     ) {
         self.numbers.clear();
         for (position, reading) in requests.item(at).readings().iter().enumerate() {
             let Some(index) = requests.item(at).limit_index(position) else { continue };
-            // A client would take a link on standby for one that was charged, or that denies. But
-            // it looks for the numbers of the binding limit, which is on standby if holds fill a
-            // plan.
+            // A limit is on standby if another link of its chain decides. It is left out, because a
+            // client would think that it was charged, or that it denies. The exception is the
+            // binding limit, whose numbers the client looks for. That one is on standby if the
+            // holds of reservations fill a plan.
             let binds_on_standby = reading.fits && answer.terse.binding == Some(index);
             if !reading.is_on_standby() || binds_on_standby {
                 self.numbers.push(convert::numbers(index, reading));
@@ -467,7 +475,7 @@ impl<F: FnMut() -> Now> Context<'_, F> {
         let is_rendered =
             form.rendered && requests.item(at).render(self.view.loaded, self.rendered).is_some();
         if !is_rendered {
-            return take(ReplyBody::Check(&Answer { numbers, ..answer }));
+            return write(ReplyBody::Check(&Answer { numbers, ..answer }));
         }
 
         let mut headers = [None; HEADERS_MAX];
@@ -482,6 +490,6 @@ impl<F: FnMut() -> Now> Context<'_, F> {
             content_type: self.rendered.content_type().unwrap_or_default(),
             body: self.rendered.body().map(str::as_bytes),
         });
-        take(ReplyBody::Check(&Answer { numbers, rendered, ..answer }));
+        write(ReplyBody::Check(&Answer { numbers, rendered, ..answer }));
     }
 }

@@ -1,4 +1,8 @@
 //! Puts the values and costs of a frame into the order of its handle's slots and meters.
+//!
+//! A [`Handle`] has a slot for each attribute that it reads, and a meter for each kind of cost. A
+//! frame carries only the values that are present, and a mask of their slots. With three slots, the
+//! mask `0b101` and the values `a` and `b` become `[Some(a), None, Some(b)]`.
 
 use tollkeeper_policy::Handle;
 use tollkeeper_protocol::codec::{List, Sparse};

@@ -1,5 +1,10 @@
 //! Forward-auth: a proxy asks about a request before it passes it on. Status, headers and body of
 //! the answer are those that the proxy's client is to get.
+//!
+//! For a client's `GET /orders`, the proxy asks `/v1/authorize/shop`, and describes the request in
+//! headers such as `X-Forwarded-Uri`. With the status 200 it lets the request pass. Afterwards it
+//! may tell how the request has ended, as in `/v1/report/shop/401`. Since errors reach the proxy's
+//! client, hints about the setup go to the operator separately, as *advice*.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,10 +29,10 @@ use super::forwarded::{Advise, Value};
 use super::nginx::Nginx;
 
 /// Header with the id of the permit that an allowed request has.
-const PERMIT: &str = "x-toll-permit";
+const PERMIT_HEADER: &str = "x-toll-permit";
 
 /// Header with the code of the error that prevented a decision, so that `when_unavailable` answers.
-const ERROR: &str = "x-toll-error";
+const ERROR_HEADER: &str = "x-toll-error";
 
 /// The headers that say where a response ends.
 const FRAMING: [&str; 2] = ["content-length", "transfer-encoding"];
@@ -120,10 +125,10 @@ pub(super) async fn authorize(port: &ApiPort, request: HttpRequest) -> HttpResul
 
 fn append_own_headers(headers: &mut Headers, decision: Option<Decision>, problem: Option<Problem>) {
     if let Some(permit) = decision.and_then(|decision| decision.permit) {
-        headers.set(PERMIT, permit.id.to_string());
+        headers.set(PERMIT_HEADER, permit.id.to_string());
     }
     if let Some(problem) = problem {
-        headers.set(ERROR, problem.code());
+        headers.set(ERROR_HEADER, problem.code());
     }
 }
 
@@ -302,7 +307,7 @@ pub(super) fn read<'p, 'r>(
     let mut error = None;
     let found = port.forwarded.values(handle, &head.headers, *peer, advise);
     let values = found.enumerate().map(|(slot, value)| match (status, value) {
-        (Some((own, status)), _) if own == slot => Some(status.into()),
+        (Some((status_slot, status)), _) if status_slot == slot => Some(status.into()),
         _ if routes == Routes::All && handle.slots()[slot].slot_use == SlotUse::Route => None,
         (_, Ok(value)) => value,
         (_, Err(found)) => {

@@ -141,17 +141,19 @@ impl Forwarded {
         handle.slots().iter().enumerate().map(move |(index, slot)| {
             Ok(match (slot.slot_use, &*slot.name) {
                 (SlotUse::Route, "method") => Some(
-                    self.needed("method", headers, &self.method, &METHOD, |_, _| false)?.into(),
+                    self.method_or_uri("method", headers, &self.method, &METHOD, |_, _| false)?
+                        .into(),
                 ),
                 (SlotUse::Route, _) => {
                     let same = |a: &[u8], b: &[u8]| is_same_target(handle, a, b);
-                    Some(self.needed("uri", headers, &self.uri, &URI, same)?.into())
+                    Some(self.method_or_uri("uri", headers, &self.uri, &URI, same)?.into())
                 }
                 (_, "ip") => Some(self.address(headers, peer, advise).into()),
                 _ if let Some(Origin::Header(name)) = handle.slots().origin(index) => {
                     declared_header(name, headers).map(Cow::Borrowed)
                 }
-                // A client could send such a header, and choose another value than it carries.
+                // The policy takes this attribute from elsewhere in the request. No header of its
+                // own is read, or a client could send one to choose another value.
                 _ if handle.slots().origin(index).is_some() => None,
                 (_, name) if slot.is_carrier() => self.carrier(name, headers),
                 (_, name) => self.header(name, headers)?.map(Cow::Borrowed),
@@ -170,7 +172,7 @@ impl Forwarded {
             None => URI.iter().any(|name| headers.get(name).is_some()),
         };
         let same = |a: &[u8], b: &[u8]| is_same_target(handle, a, b);
-        is_sent.then(|| self.needed("uri", headers, &self.uri, &URI, same)).transpose()
+        is_sent.then(|| self.method_or_uri("uri", headers, &self.uri, &URI, same)).transpose()
     }
 
     /// All lines of the header with the cookies, the host or the token. The policy decides whether
@@ -190,7 +192,7 @@ impl Forwarded {
     /// The request's method or URI. If the settings name a header for it, only that one counts.
     /// Otherwise it is in one of the usual headers. If several of them are there and differ, the
     /// client may have sent one to evade a limit, so that is an error.
-    fn needed<'h>(
+    fn method_or_uri<'h>(
         &self,
         what: &str,
         headers: &'h Headers,
@@ -257,11 +259,13 @@ impl Forwarded {
     /// The costs of a request, in the order in which the handle expects them. Empty if no header
     /// has one. A meter without a header then has its default: 1 for `requests`, 0 for any other.
     pub(super) fn costs(&self, handle: &Handle, headers: &Headers) -> Result<Vec<u64>, HttpError> {
-        let names = |name: &str| self.attributes.iter().any(|(known, _)| known == name);
+        let is_configured = |name: &str| self.attributes.iter().any(|(known, _)| known == name);
         let mut costs = Vec::new();
         for (index, meter) in handle.meters().iter().enumerate() {
             let name = match &**meter {
-                REQUESTS if names(COST_OF_REQUESTS) && !names(COST) => COST_OF_REQUESTS.into(),
+                REQUESTS if is_configured(COST_OF_REQUESTS) && !is_configured(COST) => {
+                    COST_OF_REQUESTS.into()
+                }
                 REQUESTS => Cow::Borrowed(COST),
                 meter => [COST, ".", meter].concat().into(),
             };
@@ -320,7 +324,8 @@ impl Forwarded {
         let mut hops = lines.flat_map(|line| syntax.hops(line));
         let client = self.trusted.client(peer.ip(), &mut hops)?;
 
-        // A balancer that nobody has named as trusted has its own clients before it.
+        // If another address stands before the client's, the supposed client may be a balancer that
+        // nobody has named as trusted. The service watches for that mistake.
         if let Some(Some(origin)) = hops.next() {
             self.watched.note_relay(client, origin);
         }
@@ -374,6 +379,8 @@ pub fn header_of(attribute: &str) -> String {
     }
 }
 
+/// The name of the header for an attribute or a cost: `x-toll-` and `cost.input_tokens` give
+/// `x-toll-cost-input-tokens`.
 fn with_prefix(prefix: &str, name: &str) -> String {
     format!("{prefix}{}", name.replace(['_', '.'], "-"))
 }
@@ -464,7 +471,8 @@ mod tests {
     fn a_client_cannot_name_another_path_than_the_proxy() {
         let uri = |pairs: &[(&str, &str)]| {
             let headers = headers(pairs);
-            let found = Forwarded::default().needed("uri", &headers, &None, &URI, is_same_path);
+            let found =
+                Forwarded::default().method_or_uri("uri", &headers, &None, &URI, is_same_path);
             found.map(<[u8]>::to_vec).map_err(|error| error.report.message)
         };
         let original = ("x-original-uri", "/v1/images?size=1");
@@ -483,7 +491,9 @@ mod tests {
     fn a_client_cannot_name_another_method_than_the_proxy() {
         let both = headers(&[("x-original-method", "POST"), ("x-forwarded-method", "POST?")]);
         assert!(
-            Forwarded::default().needed("method", &both, &None, &METHOD, |_, _| false).is_err()
+            Forwarded::default()
+                .method_or_uri("method", &both, &None, &METHOD, |_, _| false)
+                .is_err()
         );
     }
 

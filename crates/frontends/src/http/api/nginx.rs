@@ -57,7 +57,8 @@ impl Nginx {
         added.any(|added| added.eq_ignore_ascii_case(name.as_bytes()))
     }
 
-    /// The status of a denial. nginx takes three of them for a failure of the node.
+    /// The status of a denial. 502, 503 and 504 become 429, because nginx takes them for a failure
+    /// of the node.
     pub(super) fn denial_status(status: StatusCode, advise: Advise<'_>) -> StatusCode {
         if !(StatusCode::BAD_GATEWAY..=StatusCode::GATEWAY_TIMEOUT).contains(&status) {
             return status;

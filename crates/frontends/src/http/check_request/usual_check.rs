@@ -1,5 +1,8 @@
 //! Reads the usual check straight from its bytes, at a third of the cost of a tree of values. It
 //! gives up on everything else, and `check_request` then reads the body and words the error. Pure.
+//!
+//! A usual check has only the fields of [`CheckFields`], each at most once. An example is
+//! `{"api":"shop","class":"read","attributes":{"user":"ann"},"cost":2}`.
 
 use std::borrow::Cow;
 use std::fmt;

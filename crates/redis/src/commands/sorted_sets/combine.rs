@@ -16,7 +16,9 @@ use super::members::{SortedSet, item, member_of, score_of};
 /// Which members of several sets their combination has.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Keep {
+    /// Those of any source: the union.
     Any,
+    /// Those that all sources have: the intersection.
     Common,
 }
 

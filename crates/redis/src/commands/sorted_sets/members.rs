@@ -2,13 +2,18 @@
 //!
 //! A small set has its items in the order of their scores. A large one has each item twice: the
 //! first half is sorted by score, and the second half by member.
+//!
+//! An item is 8 bytes of a score, followed by the member. A member's *rank* is its index in the
+//! order of the scores. With the scores a = 7 and b = 5, the small form is `5b 7a`, the large form
+//! is `5b 7a 7a 5b`, and b has the rank 0.
 
 use core::ops::Range;
 
 use tollkeeper_engine::store::ValueKind;
 
 use crate::commands::values::{
-    Checked, ReplySize, SMALL_MAX, bulk, insert, open, replace, scan_steps, search_steps, spend,
+    Checked, LOOKUP_STEPS, ReplySize, SMALL_MAX, bulk, insert, open, replace, scan_steps,
+    search_steps, spend,
 };
 use crate::draft::{BYTES_PER_STEP, Draft, KeyId};
 use crate::reply::Reply;
@@ -19,7 +24,8 @@ const SIGN: u64 = 1 << 63;
 /// The least steps of searching for one member in a large set.
 const SEARCH_STEPS_MIN: usize = 32;
 
-/// The item of a member. It has no negative zero.
+/// The item of a member. The score is encoded so that items sort by their bytes as scores do by
+/// their values. Adding 0.0 turns a negative zero into a positive one.
 pub(super) fn item(score: f64, member: &[u8]) -> Vec<u8> {
     let bits = (score + 0.0).to_bits();
     let sortable = if bits & SIGN == 0 { bits | SIGN } else { !bits };
@@ -45,6 +51,7 @@ pub(in crate::commands) struct SortedSet {
 pub(super) struct Found {
     /// In a small set its rank. In a large one its index in the second half, or where it belongs.
     at: usize,
+    /// `None` if the set does not have the member.
     pub(super) score: Option<f64>,
 }
 
@@ -75,11 +82,12 @@ impl SortedSet {
         };
 
         let score = items.get(at).filter(|item| member_of(item) == member).map(score_of);
-        spend(draft, 2 + steps)?;
+        spend(draft, LOOKUP_STEPS + steps)?;
         Ok(Found { at, score })
     }
 
-    /// How many items are `is_before`. `word` is what that compares them with.
+    /// Counts the members at the front for whose items `is_before` is true, by binary search.
+    /// `word` is what `is_before` compares them with. Only its length is used, to count the steps.
     pub(super) fn count_while(
         self,
         draft: &mut Draft,
@@ -105,7 +113,8 @@ impl SortedSet {
         Ok(rank)
     }
 
-    /// Adds a member that was searched, or changes its score.
+    /// Adds a member, or changes its score. `found` is the result of [`Self::find`] for the member,
+    /// and `new` is its new item.
     pub(super) fn set(self, draft: &mut Draft, found: &Found, new: &[u8]) -> Checked {
         let key = self.key;
         let at = found.at;
@@ -115,6 +124,8 @@ impl SortedSet {
         if self.is_large(draft) {
             draft.splice(key, at..at + usize::from(old_rank.is_some()), &[new]);
         }
+        // `rank` was found with the old item still in place. Right before or behind that item, the
+        // member keeps its rank. Further behind, removing the old item lowers the rank by one.
         match old_rank {
             Some(old) if rank == old || rank == old + 1 => draft.splice(key, old..old + 1, &[new]),
             Some(old) => {
@@ -123,7 +134,7 @@ impl SortedSet {
             }
             None => insert(draft, key, ValueKind::SortedSet, rank, &[new]),
         }
-        self.grow(draft)
+        self.make_large_if_needed(draft)
     }
 
     /// Replaces a key of any type by the sorted set of these items.
@@ -132,11 +143,11 @@ impl SortedSet {
         items.sort_unstable();
         let key = draft.open(name);
         replace(draft, key, ValueKind::SortedSet, &items);
-        Self { key }.grow(draft)
+        Self { key }.make_large_if_needed(draft)
     }
 
     /// Makes it large if it has too many members for a small one.
-    fn grow(self, draft: &mut Draft) -> Checked {
+    fn make_large_if_needed(self, draft: &mut Draft) -> Checked {
         let count = draft.items(self.key).len();
         if count > SMALL_MAX && !self.is_large(draft) {
             let old = draft.items(self.key).clone();
@@ -214,7 +225,7 @@ impl SortedSet {
     ) -> Checked<Vec<Reply>> {
         let mut size = ReplySize::default();
         let scores = if has_scores { ranks.len() } else { 0 };
-        size.add(draft, scores, 0)?;
+        size.add_elements(draft, scores)?;
         size.add_range(draft, self.key, ranks.clone())?;
 
         let mut elements = Vec::with_capacity(ranks.len() + scores);

@@ -1,4 +1,7 @@
 //! The commands of sorted sets.
+//!
+//! `members` explains how a set is stored, and what a rank is. This file has the table of commands,
+//! and those that add, find and remove members one by one.
 
 mod members;
 
@@ -201,7 +204,7 @@ fn rank(draft: &mut Draft, words: Words, order: Order) -> Replied {
         return Ok(Reply::Null);
     }
     let rank = set.rank(draft, &found)?;
-    Ok(number(order.part(0..set.len(draft), rank..rank + 1).start))
+    Ok(number(order.ranks_at(0..set.len(draft), rank..rank + 1).start))
 }
 
 /// `ZPOPMIN key [count]` and `ZPOPMAX`.
@@ -211,7 +214,7 @@ fn pop(draft: &mut Draft, words: Words, order: Order) -> Replied {
     }
     let count = pop_count(words)?;
     let set = SortedSet::open(draft, words[1])?;
-    let ranks = order.part(0..set.len(draft), 0..count.unwrap_or(1));
+    let ranks = order.ranks_at(0..set.len(draft), 0..count.unwrap_or(1));
 
     let listing = Listing { is_reversed: order == Descending, has_scores: true };
     let popped = set.copy(draft, ranks.clone(), listing)?;

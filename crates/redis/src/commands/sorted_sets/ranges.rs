@@ -105,7 +105,7 @@ fn select(
         let ranks = Ranks::parse(words[2], words[3])?;
         let set = SortedSet::open(draft, words[1])?;
         let count = set.len(draft);
-        return Ok((set, order.part(0..count, ranks.among(count))));
+        return Ok((set, order.ranks_at(0..count, ranks.among(count))));
     }
 
     spend(draft, LongDouble::parse_steps(words[2]) + LongDouble::parse_steps(words[3]))?;
@@ -122,8 +122,9 @@ fn select(
 }
 
 impl Order {
-    /// The part of some ranks that has these positions in this order, as far as they exist.
-    pub(super) fn part(self, all: Range<usize>, positions: Range<usize>) -> Range<usize> {
+    /// The ranks at some `positions` of `all`, counted in this order, as far as they exist. Of the
+    /// ranks `10..20`, the positions `0..3` are `10..13` if ascending, and `17..20` if descending.
+    pub(super) fn ranks_at(self, all: Range<usize>, positions: Range<usize>) -> Range<usize> {
         let [start, end] = [positions.start, positions.end].map(|at| at.min(all.len()));
         match self {
             Self::Ascending => all.start + start..all.start + end,
@@ -132,8 +133,8 @@ impl Order {
     }
 }
 
-/// `ZRANGE key from to [option...]`. Older commands such as `ZREVRANGEBYSCORE` give by their names
-/// the `form` that it takes from options.
+/// `ZRANGE key from to [option...]`, for which `form` is `None`: its options `BYSCORE`, `BYLEX` and
+/// `REV` choose. Older commands such as `ZREVRANGEBYSCORE` have a fixed `form`, and refuse these.
 pub(super) fn list(draft: &mut Draft, words: Words, form: Option<(By, Order)>) -> Replied {
     let (mut by, mut order) = form.unzip();
     let mut rest = &words[4..];
@@ -170,9 +171,10 @@ pub(super) fn list(draft: &mut Draft, words: Words, form: Option<(By, Order)>) -
 
     let (set, mut ranks) = select(draft, words, by, order)?;
     if by != By::Rank {
+        // A negative offset skips all members, and a negative limit takes all.
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        ranks = order.part(ranks, offset..offset.saturating_add(limit));
+        ranks = order.ranks_at(ranks, offset..offset.saturating_add(limit));
     }
 
     let listing = Listing { is_reversed: order == Order::Descending, has_scores };

@@ -1,4 +1,7 @@
 //! `cjson.decode`: JSON to values.
+//!
+//! [`Reader`] splits the text into tokens, and builds the value on Lua's stack. For `{"a":1}` it
+//! pushes a table, `a` and 1, and then sets that field of the table.
 
 use crate::lua::arguments::{Returned, before_nul, fail, refuse};
 use crate::lua::machine::{Failure, Lua, Outcome, Slot, Value};
@@ -20,7 +23,7 @@ pub(super) fn decode(lua: &mut Lua<'_>) -> Returned {
     lua.afford(text.len())?;
     lua.spend(text.len() / 2)?;
 
-    let mut reader = Reader { text: before_nul(text), at: 0, start: 0, string: Vec::new() };
+    let mut reader = Reader { text: before_nul(text), at: 0, token_start: 0, string: Vec::new() };
     let first = reader.next();
     reader.push(lua, first, 1)?;
     match reader.next() {
@@ -46,7 +49,7 @@ struct Reader<'a> {
     text: &'a [u8],
     at: usize,
     /// Where the last token begins, or where it is wrong.
-    start: usize,
+    token_start: usize,
     /// The bytes of the last [`Token::String`].
     string: Vec<u8>,
 }
@@ -54,7 +57,7 @@ struct Reader<'a> {
 impl Reader<'_> {
     /// Pushes the value that begins with this token.
     fn push(&mut self, lua: &mut Lua<'_>, token: Token, depth: usize) -> Result<(), Failure> {
-        let Token::Mark(open @ (b'{' | b'[')) = token else { return self.push_plain(lua, token) };
+        let Token::Mark(open @ (b'{' | b'[')) = token else { return self.push_scalar(lua, token) };
         let table = self.push_table(lua, depth)?;
         let (close, expected) =
             if open == b'{' { (b'}', "comma or object end") } else { (b']', "comma or array end") };
@@ -106,7 +109,7 @@ impl Reader<'_> {
         }
     }
 
-    fn push_plain(&self, lua: &Lua<'_>, token: Token) -> Result<(), Failure> {
+    fn push_scalar(&self, lua: &Lua<'_>, token: Token) -> Result<(), Failure> {
         let value = match token {
             Token::String => Value::Text(&self.string),
             Token::Number(number) => Value::Number(number),
@@ -132,12 +135,15 @@ impl Reader<'_> {
             Token::End => "T_END",
             Token::Invalid(reason) => reason,
         };
-        fail(&format!("Expected {expected} but found {found} at character {}", self.start + 1))
+        fail(&format!(
+            "Expected {expected} but found {found} at character {}",
+            self.token_start + 1
+        ))
     }
 
     fn next(&mut self) -> Token {
         self.at += self.text[self.at..].iter().take_while(|byte| b" \t\r\n".contains(byte)).count();
-        self.start = self.at;
+        self.token_start = self.at;
 
         let rest = &self.text[self.at..];
         let (token, length) = match rest {
@@ -188,7 +194,7 @@ impl Reader<'_> {
             };
         };
 
-        self.start = self.at;
+        self.token_start = self.at;
         Token::Invalid(reason)
     }
 }

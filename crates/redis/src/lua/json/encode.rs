@@ -1,4 +1,7 @@
 //! `cjson.encode`: values to JSON.
+//!
+//! A table whose keys are all positive integers becomes an array, unless it is too [`Sparse`]:
+//! `{[1]=7, [3]=9}` gives `[7,null,9]`. An empty table, or one with other keys, becomes an object.
 
 use crate::lua::arguments::{Returned, STEPS_PER_NUMBER, fail, refuse};
 use crate::lua::machine::{Failure, Lua, Slot, Value};
@@ -18,7 +21,7 @@ pub(super) fn encode(lua: &mut Lua<'_>) -> Returned {
 
 fn write(lua: &mut Lua<'_>, at: Slot, depth: usize, out: &mut Vec<u8>) -> Result<(), Failure> {
     if lua.get(at) != Value::Table {
-        return write_plain(lua, lua.get(at), out);
+        return write_scalar(lua, lua.get(at), out);
     }
 
     let length = array_length(lua, at, depth)?;
@@ -49,17 +52,18 @@ fn array_length(lua: &mut Lua<'_>, table: Slot, depth: usize) -> Result<i32, Fai
     if depth > DEPTH_MAX {
         return fail(&format!("Cannot serialise, excessive nesting ({depth})"));
     }
-    let (count, last) = lua.count_keys(table)?;
+    let (count, largest_key) = lua.count_keys(table)?;
     let Sparse { becomes_object, ratio, safe } = lua.settings().sparse;
-    let is_sparse = ratio > 0 && last > count as f64 * f64::from(ratio) && last > safe.into();
+    let is_sparse =
+        ratio > 0 && largest_key > count as f64 * f64::from(ratio) && largest_key > safe.into();
 
-    if last > i32::MAX.into() || (is_sparse && becomes_object) {
+    if largest_key > i32::MAX.into() || (is_sparse && becomes_object) {
         return Ok(0);
     }
     if is_sparse {
         return cannot(Value::Table, "excessively sparse array");
     }
-    Ok(last as i32)
+    Ok(largest_key as i32)
 }
 
 fn write_key(lua: &Lua<'_>, key: Value<'_>, out: &mut Vec<u8>) -> Result<(), Failure> {
@@ -69,12 +73,12 @@ fn write_key(lua: &Lua<'_>, key: Value<'_>, out: &mut Vec<u8>) -> Result<(), Fai
         _ => return cannot(key, "table key must be a number or string"),
     };
     out.extend(quote);
-    write_plain(lua, key, out)?;
+    write_scalar(lua, key, out)?;
     out.extend(quote.iter().chain(b":"));
     Ok(())
 }
 
-fn write_plain(lua: &Lua<'_>, value: Value<'_>, out: &mut Vec<u8>) -> Result<(), Failure> {
+fn write_scalar(lua: &Lua<'_>, value: Value<'_>, out: &mut Vec<u8>) -> Result<(), Failure> {
     match value {
         Value::Nil | Value::Null => lua.append(out, b"null"),
         Value::Bool(value) => lua.append(out, if value { b"true" } else { b"false" }),
