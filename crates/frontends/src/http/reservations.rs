@@ -52,26 +52,16 @@ pub(super) async fn prolong<P: Decides>(port: &P, request: HttpRequest) -> HttpR
     let (id, mut fields) = parse(&request, &["reservation", "cost", "at_least", "lease_ms"])?;
     let named_costs = costs(&mut fields, "cost")?;
     let totals = amounts(&named_costs, &costs(&mut fields, "at_least")?)?;
-    follow_up(
-        port,
-        &request,
-        Step::Prolong { id, totals, lease: lease(&mut fields)? },
-        &named_costs,
-    )
-    .await
+    let step = Step::Prolong { id, totals, lease: lease(&mut fields)? };
+    follow_up(port, &request, step, &named_costs).await
 }
 
 /// Replaces the estimate by `cost`.
 pub(super) async fn settle<P: Decides>(port: &P, request: HttpRequest) -> HttpResult {
     let (id, mut fields) = parse(&request, &["reservation", "cost"])?;
     let named_costs = costs(&mut fields, "cost")?;
-    follow_up(
-        port,
-        &request,
-        Step::Settle { id, amounts: amounts(&named_costs, &[])? },
-        &named_costs,
-    )
-    .await
+    let step = Step::Settle { id, amounts: amounts(&named_costs, &[])? };
+    follow_up(port, &request, step, &named_costs).await
 }
 
 /// Ends a reservation, and gives its units back.
