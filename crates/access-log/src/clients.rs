@@ -1,5 +1,9 @@
 //! Finds the client of a request by the server's rule, and notices proxies that were taken for
 //! clients.
+//!
+//! Suppose that a line has the address 10.0.0.1 and `X-Forwarded-For: 203.0.113.7`. If 10.0.0.1 is
+//! a trusted proxy, the client is 203.0.113.7. Otherwise it is 10.0.0.1, and [`Proxied`] counts the
+//! request as a sign that a proxy is missing from the trusted ones.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;

@@ -8,8 +8,8 @@ use super::scanner::{MICROSECOND, MILLISECOND, NANOSECOND, Scanner, in_nanos};
 /// The longest duration of a request: a year.
 const DURATION_MAX: u64 = 366 * 86_400 * SECOND;
 
-/// Reads `0.25`, `9.5e-05` or `250ms`. `unit` is for a number without one. A negative number is no
-/// duration.
+/// Reads `0.25`, `9.5e-05` or `250ms` as nanoseconds. A bare number counts in units of `unit`
+/// nanoseconds. A negative number gives `None`.
 pub(super) fn duration(text: &[u8], unit: u64) -> Result<Option<u64>, LineError> {
     let mut scanner = Scanner::new(text);
     if scanner.skip(b"+-") == Some(b'-') {
@@ -24,7 +24,7 @@ pub(super) fn duration(text: &[u8], unit: u64) -> Result<Option<u64>, LineError>
         b"" => in_unit(unit),
         b"s" => in_unit(SECOND),
         b"ms" => in_unit(MILLISECOND),
-        // The second is `µs`.
+        // The escaped bytes are `µ` in UTF-8.
         b"us" | b"\xc2\xb5s" => in_unit(MICROSECOND),
         b"ns" => in_unit(NANOSECOND),
         [b'm', seconds @ .., b's'] if !seconds.contains(&b'm') => {

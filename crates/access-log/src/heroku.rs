@@ -51,7 +51,7 @@ impl<'l> HerokuLine<'l> {
         let is_of_name = |byte: &&u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
         let (process, rest) = rest.split_at(rest.iter().take_while(is_of_name).count());
 
-        // Syslog has the number of a process in the same place.
+        // Heroku names a process, as in `app[web.1]`. A number, as in `app[412]`, is plain syslog.
         if !process.first()?.is_ascii_alphabetic() {
             return None;
         }
@@ -80,7 +80,8 @@ impl<'l> HerokuLine<'l> {
         if LOSSES.iter().any(|notice| self.text.starts_with(notice)) {
             return Err(LineError::Dropped);
         }
-        // A drain counts the bytes of each line, so a file of it may lack line ends.
+        // A drain frames each line by its length, so several may follow each other without line
+        // ends.
         if memmem::find(self.text, b" heroku router - ").is_some() {
             return Err(LineError::Several);
         }

@@ -35,9 +35,9 @@ struct FieldVisitor<'t> {
 }
 
 /// Appends a key to a name.
-struct Key<'n>(&'n mut Vec<u8>);
+struct KeyAppender<'n>(&'n mut Vec<u8>);
 
-impl<'de> DeserializeSeed<'de> for Key<'_> {
+impl<'de> DeserializeSeed<'de> for KeyAppender<'_> {
     type Value = ();
 
     fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Result<(), D::Error> {
@@ -45,7 +45,7 @@ impl<'de> DeserializeSeed<'de> for Key<'_> {
     }
 }
 
-impl Visitor<'_> for Key<'_> {
+impl Visitor<'_> for KeyAppender<'_> {
     type Value = ();
 
     fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -123,10 +123,10 @@ impl<'de> Visitor<'de> for &mut FieldVisitor<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
-        let length = self.name.len();
-        while fields.next_key_seed(Key(&mut self.name))?.is_some() {
+        let outer_name_length = self.name.len();
+        while fields.next_key_seed(KeyAppender(&mut self.name))?.is_some() {
             fields.next_value_seed(&mut *self)?;
-            self.name.truncate(length);
+            self.name.truncate(outer_name_length);
         }
         Ok(())
     }

@@ -21,10 +21,10 @@ impl Escapes {
     }
 }
 
-/// Where `text` first stands in a line, unless it is escaped, or is the space in a list such as `a,
-/// b`.
-pub(super) fn find_delimiter(line: &[u8], text: &[u8], escapes: Escapes) -> Option<usize> {
-    let (&first, others) = text.split_first()?;
+/// The position of the first `delimiter` that ends a value. An escaped quote does not, and neither
+/// does the space in a list such as `a, b`.
+pub(super) fn find_delimiter(line: &[u8], delimiter: &[u8], escapes: Escapes) -> Option<usize> {
+    let (&first, others) = delimiter.split_first()?;
     let mut from = 0;
     loop {
         // Most values without quotes are too short for `memchr` to pay off.

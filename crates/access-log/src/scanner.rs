@@ -69,7 +69,8 @@ pub(super) fn whole_number(digits: &[u8]) -> Option<u64> {
     Some(number)
 }
 
-/// So many of a unit, in nanoseconds.
+/// A decimal number of units in nanoseconds, or `None` if that overflows. For `1.5ms`, `count` is
+/// 1, `billionths` is 500,000,000, and `unit` is [`MILLISECOND`].
 pub(super) fn in_nanos(count: u64, billionths: u64, unit: u64) -> Option<u64> {
     count.checked_mul(unit)?.checked_add(billionths * unit / SECOND)
 }

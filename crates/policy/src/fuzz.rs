@@ -16,7 +16,7 @@ use super::datetime::{Anchor, Zone, boundaries, parse_rfc3339, write_rfc3339};
 use super::path::normalize;
 use super::runtime::address;
 use super::runtime::scratch::RouteBuffers;
-use super::text::amount::{Measure, amount_alone, read_duration};
+use super::text::amount::{Measure, parse_amount_in, parse_duration};
 use super::text::quota::{QuotaContext, QuotaText, format_quota};
 use super::text::route::Route;
 use super::{
@@ -407,12 +407,12 @@ fn quota(text: &str) {
                 }
             }
         }
-        if let Err(error) = amount_alone(text, measure) {
+        if let Err(error) = parse_amount_in(text, measure) {
             has_location(error.at);
         }
     }
 
-    if let Err(error) = read_duration(text) {
+    if let Err(error) = parse_duration(text) {
         has_location(error.at);
     }
 }

@@ -3,6 +3,10 @@
 //! Counters, metrics and clients use these numbers. A name keeps its number while it is in the
 //! policy, and afterwards until numbers get scarce. `docs/internals/lifetimes.md` says why it is
 //! safe to use them again.
+//!
+//! If limits `a` and `b` have 1 and 2, and the next policy has `b` and `c`, these get 2 and 3. Once
+//! numbers have become scarce, each new policy begins an [`Edition`]. When none is unused, a new
+//! limit gets the number of the one that was removed first, here 1.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -109,8 +113,9 @@ impl Numbers {
         }
 
         self.forget_apis_and_handles(policy);
-        let unused = LIMITS_MAX.saturating_sub(self.limits.len());
-        self.reuse_for(new.get(unused..).unwrap_or_default(), policy, in_use)
+        let unused_numbers = LIMITS_MAX.saturating_sub(self.limits.len());
+        let without_number = new.get(unused_numbers..).unwrap_or_default();
+        self.reuse_for(without_number, policy, in_use)
     }
 
     /// Whether names that a policy lacks take up numbers that will soon be needed. For limits that
@@ -127,12 +132,14 @@ impl Numbers {
     fn forget_apis_and_handles(&mut self, policy: &Policy) {
         let names: HashSet<_> =
             policy.handles.iter().map(|handle| (handle.api(), handle.class())).collect();
-        // An API that shares its metrics gets another chance of its own.
+        // APIs from `COUNTED_APIS_MAX` on share their metrics. They are forgotten too, so that they
+        // can get a lower number that has become free.
         self.apis.retain(|api, number| {
             names.contains(&(api, None)) && usize::from(*number) < COUNTED_APIS_MAX
         });
 
         if self.handles.len() > HANDLE_NAMES_MAX {
+            // The highest number stays, because new numbers continue from it.
             let last = self.last_handle();
             self.handles.retain(|(api, class), number| {
                 *number == last || names.contains(&(api, class.as_deref()))

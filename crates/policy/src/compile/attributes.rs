@@ -1,5 +1,7 @@
-//! Compiles `attribute`. Values that the policy compares with such an attribute get its normal
-//! form.
+//! Compiles the table `attribute`, which declares where a value comes from and how it is compared.
+//!
+//! A declaration can give values a *normal form*, such as lower case. Texts of the policy get the
+//! same form, so a condition on the host `Shop.Example.` matches `shop.example`.
 
 use crate::runtime::address::IpNetwork;
 use crate::runtime::bytes::lossy_text;
@@ -129,7 +131,7 @@ impl<'a> Compiler<'a> {
             if let Some(default) = default {
                 self.check_default(&name.value, default);
             }
-            self.attribute(ACCOUNT);
+            self.intern_attribute(ACCOUNT);
         }
     }
 
@@ -173,9 +175,15 @@ impl<'a> Compiler<'a> {
         found.collect()
     }
 
-    /// Adds the slots for the parts of a request that have the attributes in `slots`. Returns the
-    /// declaration for each slot, or nothing if no value can be unclear.
-    pub(super) fn declare(&self, slots: &mut Vec<AttributeSlot>) -> Box<[Option<AttributeText>]> {
+    /// Adds a slot for each part of a request that carries an attribute in `slots`, such as
+    /// `@cookie` for an attribute from a cookie.
+    ///
+    /// Returns the declaration for each of the earlier slots. The result is empty if none of them
+    /// is declared or compared with a range.
+    pub(super) fn add_carrier_slots(
+        &self,
+        slots: &mut Vec<AttributeSlot>,
+    ) -> Box<[Option<AttributeText>]> {
         let declared = slots.iter().map(|slot| self.declared(&slot.name).cloned());
         let declared: Box<[_]> = declared.collect();
 

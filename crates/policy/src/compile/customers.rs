@@ -97,13 +97,15 @@ impl<'a> Customers<'a> {
             return Self::Any { names: callers, guessed };
         }
 
-        let mut containing = groups.clone();
+        // With the keys `[org, api_key]` and `[org]`, the organization is a customer. With
+        // `[api_key]` and `[org]` it may be a pool that customers share.
+        let mut groups_in_every_key = groups.clone();
         for key in &keys {
             if !key.is_disjoint(&callers) || !key.is_disjoint(&groups) {
-                containing.retain(|group| key.contains(group));
+                groups_in_every_key.retain(|group| key.contains(group));
             }
         }
-        Self::Any { names: &callers | &containing, guessed }
+        Self::Any { names: &callers | &groups_in_every_key, guessed }
     }
 
     /// Whether no part of a limit's key is sure to name a customer.

@@ -14,7 +14,7 @@ impl Compiler<'_> {
     pub(super) fn check_envoy(&mut self) {
         let Some(span) = self.text.envoy.span else { return };
         self.check_replaces();
-        // Such a limit would load, and no descriptor would ever reach it.
+        // Plain keys give a request no route or tier, so a limit that needs one would never apply.
         if self.text.envoy.keys == DescriptorKeys::Plain && self.reads_special_keys() {
             let message = "with plain keys, a descriptor has no route, method, path or tier";
             let help = "the keys `method`, `path` and `tier` are the attributes `method_`, `path_` \

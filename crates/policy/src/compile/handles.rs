@@ -1,7 +1,11 @@
-//! Builds handles: one for each API, and one for each class.
+//! Builds the [`Handle`]s of an API: one for the API itself, and one for each class of routes.
 //!
-//! A handle has only the limits and attributes that its requests can need. All handles of an API
-//! share its routes, its tables and its replies.
+//! A handle has only the limits and attributes that its requests can need. If a limit has
+//! `on = "write"` and no route of the class `read` is in `write`, the handle of `read` lacks that
+//! limit, and the attributes that only it reads. So each handle numbers its own [`Slots`] and
+//! [`Meters`], and gets copies of the limits with these numbers.
+//!
+//! All handles of an API share its [`Router`], its tables and its replies.
 
 use std::sync::Arc;
 
@@ -37,7 +41,7 @@ use crate::runtime::slots::{AttributeSlot, Need, SlotUse, Slots};
 use crate::runtime::tiers::Tiers;
 use crate::text::attribute::ENDPOINT;
 use crate::text::document::REQUESTS;
-use crate::text::keys::too_many;
+use crate::text::keys::report_if_too_many;
 use crate::text::words::WhenUnavailable;
 
 use super::budget::{CHARGE_STEPS, ENTRY_STEPS, LIMIT_STEPS, NODE_STEPS};
@@ -48,8 +52,8 @@ pub(super) struct RouteNeeds {
     /// Route sets that they name.
     sets: BitSet,
     /// Whether they read the method or the path themselves.
-    path: bool,
-    /// Conditions and tables, of which each handle has a copy.
+    reads_path: bool,
+    /// The number of their conditions and tables. Each handle has a copy, which costs budget.
     entries: usize,
 }
 
@@ -64,7 +68,8 @@ impl RouteNeeds {
 
         Self {
             sets: BitSet::new(matchers.sets.ids().chain(tables).chain(key)),
-            path: matchers.path || limit.keys.parts.iter().any(|part| part.reads_path()),
+            reads_path: matchers.reads_path
+                || limit.keys.parts.iter().any(|part| part.reads_path()),
             entries: matchers.entries
                 + limit.capacity.quotas.tables()
                 + limit.pricing.costs.tables()
@@ -74,13 +79,13 @@ impl RouteNeeds {
 
     /// Whether the route makes no difference.
     pub(super) fn is_empty(&self) -> bool {
-        self.sets.is_empty() && !self.path
+        self.sets.is_empty() && !self.reads_path
     }
 
     fn of_matchers<'m>(matchers: impl Iterator<Item = &'m Matcher> + Clone) -> Self {
         Self {
             sets: BitSet::new(matchers.clone().flat_map(Matcher::all_sets)),
-            path: matchers.clone().any(Matcher::reads_path),
+            reads_path: matchers.clone().any(Matcher::reads_path),
             entries: matchers.map(Matcher::entries).sum(),
         }
     }
@@ -134,7 +139,7 @@ impl Compiler<'_> {
         let rules = self.rule_scopes.iter();
         let rules = rules.flat_map(RuleScope::matchers);
         let rules = RouteNeeds::of_matchers(rules);
-        if !self.has_steps_for(&limits, &rules) {
+        if !self.take_steps_for(&limits, &rules) {
             return Vec::new();
         }
 
@@ -147,19 +152,19 @@ impl Compiler<'_> {
         shown.dedup();
 
         let router = Arc::new(core::mem::take(&mut self.routes).into_router());
-        let shared = CommonToHandles { router, reply: Arc::new(reply), shown, rules };
+        let common = CommonToHandles { router, reply: Arc::new(reply), shown, rules };
 
         let mut handles = Vec::new();
         let classes = core::iter::once(None).chain(classes.iter().map(Some));
         for (class, limits) in classes.zip(limits) {
-            handles.push(self.handle(class, &limits, &shared, all.len()));
+            handles.push(self.handle(class, &limits, &common, all.len()));
         }
         handles
     }
 
     /// Counts the steps for building handles with these limits, the API's own first. Returns
     /// `false` if they are too many.
-    fn has_steps_for(&mut self, limits: &[Vec<&ApiLimit>], rules: &RouteNeeds) -> bool {
+    fn take_steps_for(&mut self, limits: &[Vec<&ApiLimit>], rules: &RouteNeeds) -> bool {
         let name = &self.text.name.value;
         let span = self.text.name.span;
         let nodes = self.routes.router().nodes();
@@ -196,24 +201,24 @@ impl Compiler<'_> {
         &mut self,
         class: Option<&Class>,
         limits: &[&ApiLimit],
-        shared: &CommonToHandles,
+        common: &CommonToHandles,
         limits_of_api: usize,
     ) -> Handle {
         let text = self.text;
-        let CommonToHandles { router, reply, .. } = shared;
-        let known = known_routes(class, limits, &shared.rules);
+        let CommonToHandles { router, reply, .. } = common;
+        let known = known_routes(class, limits, &common.rules);
         let needs_router = !known.is_complete;
-        let (mut slots, attribute_slots) = self.slots(needs_router, limits, shared);
-        let declared = self.declare(&mut slots);
+        let (mut slots, attribute_slots) = self.slots(needs_router, limits, common);
+        let declared = self.add_carrier_slots(&mut slots);
         let ranged_slots = self.ranged_slots(&slots);
         let meters = meters(limits);
         self.check_maxima(limits, &known, &slots, &meters);
 
         let slot_of = |index: u16| attribute_slots.get(usize::from(index)).copied().flatten();
         let attribute = |name: &str| self.slot_named(name, &attribute_slots);
-        let flat = limits_of_handle(limits, limits_of_api, &meters, &known, slot_of);
+        let copies = limits_of_handle(limits, limits_of_api, &meters, &known, slot_of);
         let account = self.account_slots(&slots, &attribute_slots);
-        let is_selected_by = |slot: &u16| self.selects_by(*slot, &flat, slot_of);
+        let is_selected_by = |slot: &u16| self.selects_by(*slot, &copies, slot_of);
         let address_slot = attribute(IP).filter(|slot| self.is_address(IP) && is_selected_by(slot));
 
         let mut handle = Handle {
@@ -224,10 +229,10 @@ impl Compiler<'_> {
             class: class.map(|class| self.classes[usize::from(class.set)].into()),
             meters: Meters { list: meters.into() },
             routing: Routing {
-                index: RouteIndex::new(&flat, known.sets.bits()),
+                index: RouteIndex::new(&copies, known.sets.bits()),
                 router: needs_router.then(|| router.clone()),
                 known_sets: known.sets,
-                has_endpoint_keys: flat
+                has_endpoint_keys: copies
                     .iter()
                     .any(|limit| limit.keys.parts.contains(&KeyPart::Endpoint)),
                 endpoint_case: self.case_of(ENDPOINT),
@@ -256,8 +261,8 @@ impl Compiler<'_> {
                 by_attribute: attribute_slots.into(),
                 has_route: needs_router,
             },
-            prepared: PreparedCharges::new(&flat, self.tiers.list.len()),
-            limits: Limits::new(flat, limit_indexes(limits, limits_of_api)),
+            prepared: PreparedCharges::new(&copies, self.tiers.list.len()),
+            limits: Limits::new(copies, limit_indexes(limits, limits_of_api)),
             single_limit: None,
             reply: reply.clone(),
             outage: outage_reply(limits, reply),
@@ -286,9 +291,9 @@ impl Compiler<'_> {
             .count();
 
         let span = self.text.name.span;
-        too_many("attributes", slots.len(), SLOTS_MAX, span, self.errors);
-        too_many("meters", meters.len(), METERS_MAX, span, self.errors);
-        too_many("limits that apply at once", at_once, CHARGES_MAX, span, self.errors);
+        report_if_too_many("attributes", slots.len(), SLOTS_MAX, span, self.errors);
+        report_if_too_many("meters", meters.len(), METERS_MAX, span, self.errors);
+        report_if_too_many("limits that apply at once", at_once, CHARGES_MAX, span, self.errors);
     }
 
     fn slot_named(&self, name: &str, attribute_slots: &[Option<u16>]) -> Option<u16> {
@@ -319,6 +324,7 @@ impl Compiler<'_> {
     ) -> Option<AccountSlots> {
         let text = self.text;
         let attribute = |name: &str| self.slot_named(name, attribute_slots);
+        // A handle that reads only the tier still looks up the account, but has no slot for it.
         let account = attribute(ACCOUNT).or(attribute(TIER).map(|_| NO_SLOT))?;
         if text.identities.is_empty() {
             return None;
@@ -351,7 +357,7 @@ impl Compiler<'_> {
         let rules = self.rule_scopes.iter();
         let matchers = rules.flat_map(RuleScope::matchers);
         matchers.flat_map(Matcher::attributes).any(|index| slot_of(index) == Some(slot))
-            || limits.iter().any(|limit| selecting(limit).contains(&slot))
+            || limits.iter().any(|limit| selecting_attributes(limit).contains(&slot))
     }
 
     /// The slots of a handle with these limits, and for each attribute of the API its slot.
@@ -373,7 +379,7 @@ impl Compiler<'_> {
         let of_rules = self.rule_scopes.iter().flat_map(RuleScope::matchers);
         let selects: Vec<u16> = limits
             .iter()
-            .flat_map(|compiled| selecting(&compiled.limit))
+            .flat_map(|compiled| selecting_attributes(&compiled.limit))
             .chain(of_rules.clone().flat_map(Matcher::attributes))
             .collect();
         let keys: Vec<u16> = limits
@@ -438,7 +444,9 @@ fn needs_attribute(limit: &Limit, index: u16, name: &str) -> bool {
 
 /// The limits that may apply to requests of a class.
 fn limits_of_class<'a>(all: &'a [ApiLimit], class: &Class) -> Vec<&'a ApiLimit> {
-    // A limit that others name names none itself, so this finds all that they can mean.
+    // A condition may name other limits, but those cannot name any themselves. So two passes are
+    // enough: the first finds the limits that apply on their own, the second adds those that depend
+    // on them.
     let named = all.iter().filter(|compiled| may_apply(compiled, class, &[]));
     let named = BitSet::new(named.map(|compiled| compiled.limit.number));
 
@@ -462,7 +470,8 @@ fn may_apply(compiled: &ApiLimit, class: &Class, named: &[u64]) -> bool {
         })
 }
 
-/// Leaves out the fallbacks that no other of these limits leads to.
+/// Leaves out the fallbacks that none of these limits names in `otherwise`. Of a chain a, b, c
+/// without a, the first pass removes b, and the second removes c.
 fn without_unreached(mut limits: Vec<&ApiLimit>) -> Vec<&ApiLimit> {
     for _ in 1..LINKS_MAX {
         let named =
@@ -473,14 +482,17 @@ fn without_unreached(mut limits: Vec<&ApiLimit>) -> Vec<&ApiLimit> {
 }
 
 /// Finds out what the class tells about the route, for all conditions, tables and keys.
+///
+/// Take the class `/orders/*`. All its requests match a limit on `/*`, so that needs no router.
+/// Only some match a limit on `/orders/new`, so that does.
 fn known_routes(class: Option<&Class>, limits: &[&ApiLimit], rules: &RouteNeeds) -> KnownRoutes {
     let Some(class) = class else {
         return KnownRoutes { sets: BitSet::default(), is_complete: false };
     };
-    let itself = RouteNeeds { sets: BitSet::new([class.set]), path: false, entries: 0 };
+    let itself = RouteNeeds { sets: BitSet::new([class.set]), reads_path: false, entries: 0 };
     let needs = limits.iter().map(|compiled| &compiled.needs).chain([rules, &itself]);
 
-    let mut is_complete = !needs.clone().any(|needs| needs.path);
+    let mut is_complete = !needs.clone().any(|needs| needs.reads_path);
     let mut sets = Vec::new();
     for (word, (containing, overlapping)) in
         class.containing.iter().zip(&class.overlapping).enumerate()
@@ -504,7 +516,7 @@ fn limits_of_handle(
     slot_of: impl Fn(u16) -> Option<u16> + Copy,
 ) -> Vec<Limit> {
     let mut key_groups = vec![None; limits_of_api];
-    let mut flat = Vec::with_capacity(limits.len());
+    let mut copies = Vec::with_capacity(limits.len());
     for (index, compiled) in limits.iter().enumerate() {
         let mut limit = with_slots(&compiled.limit, slot_of);
 
@@ -521,9 +533,9 @@ fn limits_of_handle(
 
         let group = &mut key_groups[usize::from(compiled.limit.keys.group)];
         limit.keys.group = *group.get_or_insert(index as u16);
-        flat.push(limit);
+        copies.push(limit);
     }
-    flat
+    copies
 }
 
 /// For each limit of the API, its index among the limits of a handle.
@@ -583,7 +595,7 @@ fn single_limit(handle: &Handle) -> Option<SingleLimit> {
 }
 
 /// Attributes that select the limit, its quota or its window.
-fn selecting(limit: &Limit) -> Vec<u16> {
+fn selecting_attributes(limit: &Limit) -> Vec<u16> {
     let mut found: Vec<u16> =
         limit.capacity.quotas.attributes().chain(limit.pricing.attributes()).collect();
     found.extend(limit.matchers().flat_map(Matcher::attributes));
@@ -673,7 +685,8 @@ fn layout(handle: &Handle) -> u64 {
         hash.part(&[u8::from(slot.need == Need::Required)]);
     }
 
-    // Requests that wait were read by these declarations.
+    // A waiting request has had its values read by these declarations, so they are part of the
+    // layout too.
     for attribute in handle.slots.declared.iter().flatten() {
         hash.part(attribute.to_string().as_bytes());
     }

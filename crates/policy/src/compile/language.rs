@@ -30,7 +30,7 @@ pub(super) fn of_text(api: &ApiText) -> u8 {
 
 impl Compiler<'_> {
     /// The version that the compiled limits, routes and replies need.
-    pub(super) fn language(&self, reply: &ReplyTemplates) -> u8 {
+    pub(super) fn language_needed(&self, reply: &ReplyTemplates) -> u8 {
         let limits = &self.text.limits;
         let notifies = limits.iter().any(|limit| !limit.notify.is_empty());
 

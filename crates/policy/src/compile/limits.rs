@@ -1,4 +1,7 @@
 //! Compiles limits. Each window of a limit becomes a limit of its own.
+//!
+//! For example, `calendar = "100/day, 2000/month"` becomes two [`Limit`]s with the same name and
+//! `number`, and different ids. Conditions, keys and costs are compiled once for both.
 
 use tollkeeper_engine::charge::{ChargeOn, LimitId};
 use tollkeeper_engine::key::LimitSpace;
@@ -131,7 +134,7 @@ impl Compiler<'_> {
 
         let role = self.roles[number];
         self.check_units(text, role, &quotas, &costs);
-        let tier_slot = self.tier_slot(text);
+        let tier_slot = self.intern_tier(text);
         let scale = self.read_scale(text);
         let quotas = quotas.depending_on(scale);
 
@@ -162,11 +165,12 @@ impl Compiler<'_> {
         self.add_windows(&common, windows, customers, policy);
     }
 
-    /// The slot of the tier if the limit has a table by tier, or else 0.
-    fn tier_slot(&mut self, text: &LimitText) -> u16 {
+    /// If the limit has a table by tier, adds `tier` to the attributes of the API and returns its
+    /// index. Otherwise returns 0.
+    fn intern_tier(&mut self, text: &LimitText) -> u16 {
         let has_table = text.quotas.branches().iter().any(|branch| branch.by == Selector::Tier)
             || text.costs.branches().iter().any(|branch| branch.by == Selector::Tier);
-        if has_table { self.attribute(TIER) } else { 0 }
+        if has_table { self.intern_attribute(TIER) } else { 0 }
     }
 
     /// Adds each window to the policy and to the API, as a limit of its own.
@@ -178,7 +182,7 @@ impl Compiler<'_> {
         policy: &mut Policy,
     ) {
         let text = common.text;
-        let first = self.limits.len();
+        let first_window = self.limits.len();
         for window in windows {
             if policy.limits.len() >= LIMITS_MAX {
                 let message = format!("more than {LIMITS_MAX} limits in the policy");
@@ -203,7 +207,7 @@ impl Compiler<'_> {
             let needs = RouteNeeds::of_limit(&limit);
             self.limits.push(ApiLimit { limit, index, meter, needs });
         }
-        self.check_answer(text, first);
+        self.check_answer(text, first_window);
     }
 
     fn window_limit(
@@ -297,11 +301,11 @@ impl Compiler<'_> {
         LimitSpace::derive(self.seed, fixed.into_iter().chain(names).map(str::as_bytes))
     }
 
-    /// Reports a limit that itself asks for answers from memory, if one of its windows cannot have
-    /// them. `first` is the position of its first window in [`Compiler::limits`].
-    fn check_answer(&mut self, text: &LimitText, first: usize) {
+    /// Reports a limit that itself has `answer = "memory"`, if one of its windows cannot answer so.
+    /// `first_window` is a position in [`Compiler::limits`].
+    fn check_answer(&mut self, text: &LimitText, first_window: usize) {
         let Some((AnswerFrom::Memory, span)) = text.answer else { return };
-        let mut windows = self.limits[first..].iter().map(|compiled| &compiled.limit);
+        let mut windows = self.limits[first_window..].iter().map(|compiled| &compiled.limit);
         let Some((limit, NoShare { why, help })) =
             windows.find_map(|window| Some((window, window.no_share()?)))
         else {
@@ -357,7 +361,7 @@ impl Compiler<'_> {
         if role.is_link() || text.is_payment() || text.charge.is_afterwards() {
             return;
         }
-        let largest = costs.leaves().into_iter().copied().max().unwrap_or(1);
+        let largest_cost = costs.leaves().into_iter().copied().max().unwrap_or(1);
         let windows = quotas.leaves().into_iter().flat_map(|leaf| match leaf {
             QuotaText::Unlimited | QuotaText::Blocked | QuotaText::Zero => &[][..],
             QuotaText::Windows(windows) => windows,
@@ -365,10 +369,10 @@ impl Compiler<'_> {
         let units = windows.map(|window| window.quota.limit()).min().unwrap_or(UNLIMITED);
         let units = units.saturating_mul(text.scale.as_ref().map_or(1, |scale| scale.max));
 
-        if largest > units {
+        if largest_cost > units {
             let name = &text.name.value;
             let message =
-                format!("a cost of {largest} never fits: limit `{name}` has {units} units");
+                format!("a cost of {largest_cost} never fits: limit `{name}` has {units} units");
             self.errors.push(ErrorCode::Cost, text.quota_span, message);
         }
     }

@@ -62,10 +62,10 @@ impl<'a> Compiler<'a> {
 
             clauses.push(match key.value.as_str() {
                 TIER if values.is_empty() => {
-                    self.attribute(TIER);
+                    self.intern_attribute(TIER);
                     Clause::LacksTier
                 }
-                name if values.is_empty() => Clause::Lacks(self.attribute(name)),
+                name if values.is_empty() => Clause::Lacks(self.intern_attribute(name)),
                 "class" => {
                     let classes: Vec<RouteSetId> =
                         values.iter().filter_map(|name| self.class_named(name)).collect();
@@ -83,7 +83,7 @@ impl<'a> Compiler<'a> {
                 TIER => {
                     let tiers: Vec<u16> =
                         values.iter().filter_map(|name| self.tier_named(name)).collect();
-                    self.attribute(TIER);
+                    self.intern_attribute(TIER);
                     Clause::Tier(BitSet::new(tiers))
                 }
                 "method" => self.method_clause(&values, &patterns),
@@ -93,9 +93,11 @@ impl<'a> Compiler<'a> {
                         values.iter().filter_map(|name| self.limit_named(name)).collect();
                     Clause::Limits(BitSet::new(limits))
                 }
-                name if self.is_address(name) => Clause::Address(self.attribute(name), patterns),
-                name if self.is_claim(name) => Clause::Claim(self.attribute(name), patterns),
-                name => Clause::Attribute(self.attribute(name), patterns),
+                name if self.is_address(name) => {
+                    Clause::Address(self.intern_attribute(name), patterns)
+                }
+                name if self.is_claim(name) => Clause::Claim(self.intern_attribute(name), patterns),
+                name => Clause::Attribute(self.intern_attribute(name), patterns),
             });
         }
         Condition { clauses: clauses.into() }

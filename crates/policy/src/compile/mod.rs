@@ -1,7 +1,14 @@
-//! Compiles typed text into the tables that requests use.
+//! Compiles the parsed [`Document`] of a policy into the tables that requests use.
 //!
-//! Names become numbers here. The compiler also finds errors that take more than one line to see,
-//! such as a tier without a value, or two routes that overlap.
+//! The result has a [`Handle`](crate::Handle) for each API and for each of its classes of routes.
+//! An API `shop` with the classes `read` and `write` gets three, and each has only the limits that
+//! its requests can meet.
+//!
+//! Names become numbers here. In one handle, `per = ["user"]` may become "the value at position 2
+//! of the request". Such a position is a [slot](crate::Slots).
+//!
+//! The compiler also finds errors that take more than one line to see, such as a tier without a
+//! value, or two routes that overlap.
 
 mod attributes;
 mod balances;
@@ -41,7 +48,7 @@ use crate::script::compile::Lines;
 use crate::text::code::ErrorCode;
 use crate::text::document::{ApiText, Document, LimitText, MatchText, TestText};
 use crate::text::error::{Errors, LoadErrors, Span};
-use crate::text::keys::too_many;
+use crate::text::keys::report_if_too_many;
 use crate::text::words::{Mode, RuleEffect};
 use crate::{script, text};
 
@@ -124,8 +131,12 @@ impl Policy {
             }
         }
 
-        let of_texts = apis.iter().map(language::of_text).fold(errors.language_min, u8::max);
-        self.language = self.language.max(of_texts);
+        // `language` is the oldest version of the policy language that can express the policy. So
+        // far it covers the compiled tables. Readers have noted in `errors` the syntax that older
+        // versions refuse, and some settings show only in the parsed text.
+        let needed_by_syntax = errors.language_min;
+        let needed_by_texts = apis.iter().map(language::of_text).fold(needed_by_syntax, u8::max);
+        self.language = self.language.max(needed_by_texts);
         self.index_handles();
     }
 
@@ -140,7 +151,8 @@ impl Policy {
         }
     }
 
-    /// The name of the balance that has `old_name` in `was`.
+    /// The present name of the limit with the setting `was = "OLD_NAME"`. Only a prepaid limit can
+    /// have that setting, by which its balances survive a renaming.
     pub fn renamed_balance(&self, api: &str, old_name: &str) -> Option<&str> {
         let api = self.texts.iter().find(|text| text.name.value == api)?;
         let limit = api.limits.iter().find(|limit| limit.key_name() == old_name)?;
@@ -159,7 +171,7 @@ impl Policy {
 
 fn has_allowed_length(sources: &[Source<'_>], errors: &mut Errors) -> bool {
     let bytes: usize = sources.iter().map(|source| source.text.len()).sum();
-    !too_many("bytes of policy", bytes, POLICY_BYTES_MAX, Span::new(0, 0..0), errors)
+    !report_if_too_many("bytes of policy", bytes, POLICY_BYTES_MAX, Span::new(0, 0..0), errors)
 }
 
 fn read(sources: &[Source<'_>], errors: &mut Errors) -> Document {
@@ -235,6 +247,9 @@ impl ApiLimit {
 /// The attribute that names the customer's tier.
 const TIER: &str = "tier";
 
+/// The index in metrics that a rule has until [`RuleNumbers`](crate::RuleNumbers) assigns one.
+const UNNUMBERED: u16 = 0;
+
 impl<'a> Compiler<'a> {
     fn new(
         text: &'a ApiText,
@@ -262,6 +277,12 @@ impl<'a> Compiler<'a> {
         }
     }
 
+    /// Adds the limits and handles of the API to `policy`. The order of the passes matters:
+    ///
+    /// - Conditions name tiers, classes and limits by number, so these are numbered first.
+    /// - A limit needs its position in a chain, so chains are read before limits.
+    /// - `check_attributes` warns of attributes that nothing reads, so it follows the reply.
+    /// - Handles come last, because they take the limits and routes out of the compiler.
     fn compile(mut self, policy: &mut Policy) {
         let text = self.text;
         if policy.handles.len() + text.classes.len() >= HANDLES_MAX {
@@ -271,6 +292,7 @@ impl<'a> Compiler<'a> {
         }
 
         self.read_tiers();
+        self.intern_listed_attributes();
         self.read_classes();
         self.sort_limits();
         self.read_chains();
@@ -286,8 +308,10 @@ impl<'a> Compiler<'a> {
         self.check_account_attributes();
         self.check_trust();
 
-        policy.language = policy.language.max(self.language(&reply));
+        policy.language = policy.language.max(self.language_needed(&reply));
         for mut handle in self.handles(reply) {
+            // Handles count from 1. `Numbers::assign` may renumber them, so that each keeps the
+            // number that it had under the previous policy.
             handle.number = policy.handles.len() as u32 + 1;
             policy.handles.push(handle);
         }
@@ -305,8 +329,13 @@ impl<'a> Compiler<'a> {
         if let Some(name) = &text.tier_default {
             self.tiers.default = self.tier_named(name);
         }
+    }
+
+    /// Gives an index to each attribute in `subject.account` and `log_attrs`.
+    fn intern_listed_attributes(&mut self) {
+        let text = self.text;
         for name in text.identities.iter().chain(&text.log_attributes) {
-            self.attribute(&name.value);
+            self.intern_attribute(&name.value);
         }
     }
 
@@ -328,7 +357,7 @@ impl<'a> Compiler<'a> {
 
     fn read_rules(&mut self) {
         let text = self.text;
-        too_many("rules", text.rules.len(), RULES_MAX, text.name.span, self.errors);
+        report_if_too_many("rules", text.rules.len(), RULES_MAX, text.name.span, self.errors);
 
         let mut rules = Vec::new();
         let mut denying = 0;
@@ -342,18 +371,18 @@ impl<'a> Compiler<'a> {
             let when = Some(when).filter(|_| !rule.when.is_empty());
             self.rule_scopes.push(RuleScope { when, unless });
 
-            let (effect, position) = if rule.denies {
+            let (effect, count_with_effect) = if rule.denies {
                 (RuleEffect::Deny, &mut denying)
             } else {
                 (RuleEffect::Bypass, &mut bypassing)
             };
-            *position += 1;
+            *count_with_effect += 1;
             rules.push(Rule {
                 effect,
                 status: rule.status,
                 code: rule.code.as_ref().map_or("", |code| &code.value).into(),
-                position: *position,
-                number: 0,
+                position: *count_with_effect,
+                number: UNNUMBERED,
             });
         }
         self.rules = rules.into();
@@ -401,8 +430,9 @@ impl<'a> Compiler<'a> {
         fits
     }
 
-    /// The index of an attribute in the API. It is added if it is new.
-    fn attribute(&mut self, name: &str) -> u16 {
+    /// The index of an attribute in [`Compiler::attributes`], to which it is added if it is new. If
+    /// there is no room, this reports an error and returns 0, so that compiling can go on.
+    fn intern_attribute(&mut self, name: &str) -> u16 {
         if let Some(known) = self.attributes.iter().position(|known| known == name) {
             return known as u16;
         }

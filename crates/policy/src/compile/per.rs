@@ -52,7 +52,7 @@ impl Compiler<'_> {
         let bits = key_bits(name, bits).map_err(|problem| {
             self.errors.push_problem(ErrorCode::AddressKey, part.span, problem);
         });
-        Some(KeyPart::Address { slot: self.attribute(name), bits: bits.ok()? })
+        Some(KeyPart::Address { slot: self.intern_attribute(name), bits: bits.ok()? })
     }
 
     /// Compiles an entry of `per` that has no `/`.
@@ -86,7 +86,7 @@ impl Compiler<'_> {
                         help,
                     );
                 }
-                KeyPart::Tier { slot: self.attribute(TIER) }
+                KeyPart::Tier { slot: self.intern_attribute(TIER) }
             }
             "class" => {
                 let sets = self.classes_of(text);
@@ -96,8 +96,8 @@ impl Compiler<'_> {
                 let sets = self.routes_of(text);
                 KeyPart::Set(self.sets_with_counters(part, sets, text)?)
             }
-            name if self.is_address(name) => KeyPart::Ip(self.attribute(name)),
-            name => KeyPart::Slot(self.attribute(name)),
+            name if self.is_address(name) => KeyPart::Ip(self.intern_attribute(name)),
+            name => KeyPart::Slot(self.intern_attribute(name)),
         })
     }
 
@@ -110,7 +110,7 @@ impl Compiler<'_> {
         quotas: &ResolvedTree<QuotaText>,
         costs: &ResolvedTree<u64>,
     ) -> Option<KeyPart> {
-        let slot = self.attribute(name);
+        let slot = self.intern_attribute(name);
         let others = OTHERS.as_bytes().into();
         let names = if has_table_by(&text.quotas, name) {
             quotas.entry_names(slot, &others)

@@ -15,7 +15,7 @@ use crate::text::code::ErrorCode;
 use crate::text::document::{FromText, HeaderText, HeadersText, REQUESTS, TextsByDenial};
 use crate::text::error::{Errors, did_you_mean, similar_or_all};
 use crate::text::field::Form;
-use crate::text::keys::too_many;
+use crate::text::keys::report_if_too_many;
 use crate::text::presets::{Piece, PresetSource};
 use crate::text::tree::Text;
 use crate::text::value_tree::OTHERS;
@@ -78,8 +78,14 @@ impl Compiler<'_> {
         add_denial_headers(&mut headers);
 
         let constant = headers.iter().filter_map(ReplyHeader::constant_on_denial).count();
-        too_many("headers of constant value", constant, STATIC_HEADERS_MAX, text.name.span, errors);
-        too_many("headers", headers.len(), HEADERS_MAX, text.name.span, errors);
+        report_if_too_many(
+            "headers of constant value",
+            constant,
+            STATIC_HEADERS_MAX,
+            text.name.span,
+            errors,
+        );
+        report_if_too_many("headers", headers.len(), HEADERS_MAX, text.name.span, errors);
 
         let read = match text.body_type {
             BodyType::Json => Template::json,
@@ -95,7 +101,7 @@ impl Compiler<'_> {
             self.check_reply(&reply);
         }
         if reply.shows_tier() {
-            self.attribute(TIER);
+            self.intern_attribute(TIER);
         }
         reply
     }

@@ -1,4 +1,7 @@
 //! Compiles the `scale` of a limit.
+//!
+//! With `scale = { by = "seats", default = 1, max = 500 }`, a quota of 100 a day becomes 300 a day
+//! for a request with `seats=3`.
 
 use tollkeeper_engine::quota::{Kind, UNITS_MAX};
 
@@ -46,14 +49,14 @@ impl Compiler<'_> {
             self.errors.warn(ErrorCode::Misplaced, by.span, message, help);
         }
 
-        Some(Scale { slot: self.attribute(&by.value), default, max })
+        Some(Scale { slot: self.intern_attribute(&by.value), default, max })
     }
 }
 
 impl<T> ResolvedTree<T> {
-    /// Puts quotas below a table by the attribute of their scale, which has only `*`. So whatever
-    /// asks what a quota depends on finds that attribute, and no way to a charge takes the quota as
-    /// fixed.
+    /// Wraps the quotas in a table by the attribute of their scale, whose only entry is `*`. This
+    /// changes no quota. But code that asks which attributes a quota depends on now finds this one,
+    /// and no shortcut takes the quota for a constant.
     pub(super) fn depending_on(self, scale: Option<Scale>) -> Self {
         let Some(Scale { slot: attribute, .. }) = scale else { return self };
         let other = Some(Box::new(self));

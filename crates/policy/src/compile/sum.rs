@@ -1,4 +1,7 @@
 //! Compiles the weights of a meter that is a sum.
+//!
+//! If `tokens` is the sum of `input` with weight 1 and `output` with weight 4, then 100 of input
+//! and 10 of output cost 140 tokens.
 
 use tollkeeper_engine::reservation::Weight;
 
@@ -10,7 +13,8 @@ use super::Compiler;
 use super::budget::ENTRY_STEPS;
 
 impl Compiler<'_> {
-    /// The summands of a limit's meter, which handles number later. `None` after an error.
+    /// The summands of a limit's meter: none unless it is a sum, and `None` after an error. Their
+    /// field `meter` stays 0 until a handle numbers its meters.
     pub(super) fn read_summands(&mut self, text: &LimitText) -> Option<Vec<Summand>> {
         let Some(sum) = text.meter.as_ref().filter(|_| !text.parts.is_empty()) else {
             return Some(Vec::new());
@@ -23,7 +27,7 @@ impl Compiler<'_> {
             return None;
         }
 
-        // An amount of the sum itself already has its price.
+        // A request may also give an amount of the sum itself, which counts unchanged.
         let weights = Values::Same(Weight::ONE);
         let mut summands = vec![Summand { name: sum.value.as_str().into(), meter: 0, weights }];
         for part in &*text.parts {

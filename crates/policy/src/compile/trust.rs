@@ -1,6 +1,9 @@
-//! Refuses a policy in which a customer's own word gives a tier, an account or a quota.
+//! Refuses a policy that lets customers choose their own tier, account or quota.
 //!
-//! Released policies may take a tier or a table's entry from a query or a cookie, and still load.
+//! If `tier` comes from a header, anybody can send `pro` in it. So the policy must declare that the
+//! gateway verifies the header.
+//!
+//! Earlier releases accept a tier or a table's entry from a query or a cookie, so those still load.
 
 use crate::runtime::identities::ACCOUNT;
 use crate::text::attribute::{Origin, VERIFIED};

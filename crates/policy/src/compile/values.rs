@@ -1,4 +1,8 @@
 //! Compiles tables of values, so that a request finds its value in a few steps.
+//!
+//! Take `fixed.tier = { free = "5/min", pro = "60/min" }`. First its [`ValueTree`] becomes a
+//! [`ResolvedTree`], in which the tiers are 0 and 1. That is then flattened to [`Values`]: one
+//! [`Choice`] by tier, which points into a list of two quotas.
 
 use core::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -65,72 +69,72 @@ impl<'a> Compiler<'a> {
     ) -> Option<ResolvedTree<T>> {
         let leaves = tree.leaves().len();
         if leaves > VALUES_MAX
-            && let Some(branch) = tree.branches().first()
+            && let Some(table) = tree.branches().first()
         {
             let message = format!("{leaves} values, but at most {VALUES_MAX} are allowed");
-            self.errors.push(ErrorCode::Maximum, branch.at.span, message);
+            self.errors.push(ErrorCode::Maximum, table.at.span, message);
             return None;
         }
-        self.read_level(tree, what, &OuterTables::default())
+        self.read_subtree(tree, what, &OuterTables::default())
     }
 
-    fn read_level<T: Clone>(
+    fn read_subtree<T: Clone>(
         &mut self,
         tree: &ValueTree<T>,
         what: &str,
         outer: &OuterTables,
     ) -> Option<ResolvedTree<T>> {
-        let branch = match tree {
+        let table = match tree {
             ValueTree::Leaf(value) => return Some(ResolvedTree::Leaf(value.clone())),
-            ValueTree::Table(branch) => branch,
+            ValueTree::Table(table) => table,
         };
-        match branch.by {
-            Selector::Tier => self.read_by_tier(branch, what, outer),
-            Selector::Class | Selector::Route => self.read_by_route(branch, what, outer),
-            Selector::Attribute | Selector::Range => self.read_by_attribute(branch, what, outer),
+        match table.by {
+            Selector::Tier => self.read_by_tier(table, what, outer),
+            Selector::Class | Selector::Route => self.read_by_route(table, what, outer),
+            Selector::Attribute | Selector::Range => self.read_by_attribute(table, what, outer),
         }
     }
 
     /// Reads the entry `"*"` of a table.
-    fn other<T: Clone>(
+    fn read_other_entry<T: Clone>(
         &mut self,
-        branch: &ValueTable<T>,
+        table: &ValueTable<T>,
         what: &str,
         outer: &OuterTables,
     ) -> Option<Box<ResolvedTree<T>>> {
-        let (_, tree) = branch.entries.iter().find(|(key, _)| key.value == OTHERS)?;
-        self.read_level(tree, what, outer).map(Box::new)
+        let (_, tree) = table.entries.iter().find(|(key, _)| key.value == OTHERS)?;
+        self.read_subtree(tree, what, outer).map(Box::new)
     }
 
     fn read_by_tier<T: Clone>(
         &mut self,
-        branch: &ValueTable<T>,
+        table: &ValueTable<T>,
         what: &str,
         outer: &OuterTables,
     ) -> Option<ResolvedTree<T>> {
         if outer.tier {
             self.errors.push(
                 ErrorCode::Tables,
-                branch.at.span,
+                table.at.span,
                 "values by tier within values by tier",
             );
             return None;
         }
 
         let outer = OuterTables { tier: true, ..outer.clone() };
-        self.attribute(TIER);
-        let other = self.other(branch, what, &outer);
+        self.intern_attribute(TIER);
+        let other = self.read_other_entry(table, what, &outer);
         let mut entries = Vec::new();
-        for (key, tree) in branch.entries.iter().filter(|(key, _)| key.value != OTHERS) {
+        for (key, tree) in table.entries.iter().filter(|(key, _)| key.value != OTHERS) {
             let tier = self.tier_named(key);
-            let value = self.read_level(tree, what, &outer);
+            let value = self.read_subtree(tree, what, &outer);
             entries.extend(tier.zip(value));
         }
 
         // An entry with an error may be the one that seems to be missing.
-        let has_read_all = entries.len() == branch.entries.len();
+        let has_read_all = entries.len() == table.entries.len();
         if other.is_none() && has_read_all {
-            self.check_tier_gaps(&entries, branch.at.span, what);
+            self.check_tier_gaps(&entries, table.at.span, what);
         }
         Some(ResolvedTree::Tier { entries, other })
     }
@@ -155,16 +159,16 @@ impl<'a> Compiler<'a> {
 
     fn read_by_route<T: Clone>(
         &mut self,
-        branch: &ValueTable<T>,
+        table: &ValueTable<T>,
         what: &str,
         outer: &OuterTables,
     ) -> Option<ResolvedTree<T>> {
-        let other = self.other(branch, what, outer);
+        let other = self.read_other_entry(table, what, outer);
         let mut sets = Vec::new();
         let mut values = Vec::new();
-        for (key, tree) in branch.entries.iter().filter(|(key, _)| key.value != OTHERS) {
-            let set = self.set_named(branch.by, key);
-            let value = self.read_level(tree, what, outer);
+        for (key, tree) in table.entries.iter().filter(|(key, _)| key.value != OTHERS) {
+            let set = self.set_named(table.by, key);
+            let value = self.read_subtree(tree, what, outer);
             if let Some(set) = set
                 && let Some(value) = value
             {
@@ -191,45 +195,45 @@ impl<'a> Compiler<'a> {
 
     fn read_by_attribute<T: Clone>(
         &mut self,
-        branch: &ValueTable<T>,
+        table: &ValueTable<T>,
         what: &str,
         outer: &OuterTables,
     ) -> Option<ResolvedTree<T>> {
-        let attribute = self.attribute(&branch.at.value);
-        if matches!(branch.at.value.as_str(), TIER | "method" | "path" | "route" | "class") {
-            let name = &branch.at.value;
+        let attribute = self.intern_attribute(&table.at.value);
+        if matches!(table.at.value.as_str(), TIER | "method" | "path" | "route" | "class") {
+            let name = &table.at.value;
             let message = format!("values by the attribute `{name}`");
             let help = match name.as_str() {
                 "method" | "path" => "write `.route`".to_owned(),
                 name => format!("write `.{name}`"),
             };
-            self.errors.push_with_help(ErrorCode::Tables, branch.at.span, message, help);
+            self.errors.push_with_help(ErrorCode::Tables, table.at.span, message, help);
             return None;
         }
 
         if outer.attributes.contains(&attribute) {
-            let message = format!("values by `{0}` within values by `{0}`", branch.at.value);
-            self.errors.push(ErrorCode::Tables, branch.at.span, message);
+            let message = format!("values by `{0}` within values by `{0}`", table.at.value);
+            self.errors.push(ErrorCode::Tables, table.at.span, message);
             return None;
         }
 
         let mut outer = outer.clone();
         outer.attributes.push(attribute);
-        let other = self.other(branch, what, &outer);
-        if !branch.entries.iter().any(|(key, _)| key.value == OTHERS) {
-            let message = format!("values by the attribute `{}` lack `\"*\"`", branch.at.value);
+        let other = self.read_other_entry(table, what, &outer);
+        if !table.entries.iter().any(|(key, _)| key.value == OTHERS) {
+            let message = format!("values by the attribute `{}` lack `\"*\"`", table.at.value);
             let help = "requests may say anything: `\"*\" = …` is for all other values, and none";
-            self.errors.push_with_help(ErrorCode::Missing, branch.at.span, message, help);
+            self.errors.push_with_help(ErrorCode::Missing, table.at.span, message, help);
         }
 
         let mut entries = Vec::new();
         let mut keys = BTreeSet::new();
-        for (key, tree) in branch.entries.iter().filter(|(key, _)| key.value != OTHERS) {
-            if branch.by == Selector::Attribute {
-                self.check_attribute_key(&branch.at.value, key);
+        for (key, tree) in table.entries.iter().filter(|(key, _)| key.value != OTHERS) {
+            if table.by == Selector::Attribute {
+                self.check_attribute_key(&table.at.value, key);
             }
-            let value = self.read_level(tree, what, &outer);
-            let normal = self.normal_text(&branch.at.value, key);
+            let value = self.read_subtree(tree, what, &outer);
+            let normal = self.normal_text(&table.at.value, key);
             if !keys.insert(normal.clone()) {
                 let message = format!("the table has `{normal}` twice, in different spellings");
                 self.errors.push(ErrorCode::Duplicate, key.span, message);
@@ -238,10 +242,10 @@ impl<'a> Compiler<'a> {
         }
         entries.cold_sort_by(|(a, _), (b, _)| a.cmp(b));
 
-        let keys = if branch.by == Selector::Range {
-            self.read_ranges(branch);
+        let keys = if table.by == Selector::Range {
+            self.read_ranges(table);
             KeyForm::Range
-        } else if self.is_address(&branch.at.value) {
+        } else if self.is_address(&table.at.value) {
             KeyForm::Address
         } else {
             KeyForm::Text
@@ -255,7 +259,7 @@ impl<'a> Compiler<'a> {
             "write `\"1..100\"`, `\"101..\"` or `\"7\"`; both ends belong to a range";
         self.ranged.insert(table.at.value.clone());
 
-        let before = self.errors.len();
+        let errors_before = self.errors.len();
         let mut ranges = Vec::new();
         for (key, _) in table.entries.iter().filter(|(key, _)| key.value != OTHERS) {
             let text = key.value.as_str();
@@ -270,7 +274,7 @@ impl<'a> Compiler<'a> {
                 self.errors.push_with_help(ErrorCode::NoMatch, key.span, message, help);
             }
         }
-        if ranges.is_empty() && self.errors.len() == before {
+        if ranges.is_empty() && self.errors.len() == errors_before {
             self.errors.push_with_help(
                 ErrorCode::Missing,
                 table.at.span,
@@ -332,8 +336,9 @@ impl<T> ResolvedTree<T> {
         below.into_iter().chain(other.as_deref()).flat_map(Self::leaves).collect()
     }
 
-    /// The same tables, but each value is the key of the entry above it in a table by `by`. Where
-    /// there is no such table, it is `name`.
+    /// The same tables, but each value is replaced by the key that leads to it in a table by the
+    /// attribute `by`: `{ "haiku-*" = 5 }` becomes `{ "haiku-*" = "haiku-*" }`. A value that is
+    /// under no such key becomes `name`.
     pub(super) fn entry_names(&self, by: u16, name: &Arc<[u8]>) -> ResolvedTree<Arc<[u8]>> {
         let below = |tree: &Self| tree.entry_names(by, name);
         let rest = |other: &Option<Box<Self>>| other.as_deref().map(below).map(Box::new);
@@ -397,31 +402,33 @@ impl<U> Flat<U> {
             return Next::Value((self.values.len() - 1) as u16);
         }
 
-        // A choice comes before those that it leads to, so lookups end.
+        // A choice has a lower index than those that it leads to, so a lookup cannot loop.
         let index = self.choices.len();
         self.choices.push(None);
 
         let choice = match tree {
             ResolvedTree::Leaf(_) => return Next::Nothing,
-            ResolvedTree::Tier { entries: list, other: rest } => {
-                let tiers = list.iter().map(|(tier, _)| usize::from(*tier) + 1).max().unwrap_or(0);
+            ResolvedTree::Tier { entries: subtrees, other: rest } => {
+                let tiers =
+                    subtrees.iter().map(|(tier, _)| usize::from(*tier) + 1).max().unwrap_or(0);
                 let rest = rest.as_ref().map(|tree| self.add(tree, convert));
                 // A tier without a value here is denied by a rule before any limit is looked at.
                 let mut of_tiers = vec![rest.unwrap_or(Next::Nothing); tiers];
-                for (tier, tree) in list {
+                for (tier, tree) in subtrees {
                     of_tiers[usize::from(*tier)] = self.add(tree, convert);
                 }
                 Choice::Tier { entries: of_tiers.into(), other: rest }
             }
-            ResolvedTree::Routes { entries: list, other: rest } => {
+            ResolvedTree::Routes { entries: subtrees, other: rest } => {
                 let rest = rest.as_ref().map(|tree| self.add(tree, convert));
-                let sets = list.iter().map(|(set, tree)| (*set, self.add(tree, convert))).collect();
+                let sets =
+                    subtrees.iter().map(|(set, tree)| (*set, self.add(tree, convert))).collect();
                 Choice::Routes { entries: sets, other: rest.unwrap_or(Next::Nothing) }
             }
-            ResolvedTree::Attribute { attribute, keys, entries: list, other: rest } => {
+            ResolvedTree::Attribute { attribute, keys, entries: subtrees, other: rest } => {
                 let other = rest.as_ref().map_or(Next::Nothing, |tree| self.add(tree, convert));
                 let mut entries = Vec::new();
-                for (key, tree) in list {
+                for (key, tree) in subtrees {
                     entries.push((key.as_slice(), self.add(tree, convert)));
                 }
                 choice_by_attribute(*attribute, *keys, &entries, other)

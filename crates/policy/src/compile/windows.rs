@@ -1,5 +1,8 @@
 //! Compiles the windows of a limit: their quotas, their place in the calendar, and what identifies
 //! their counters.
+//!
+//! `calendar = "100/day, 2000/month"` has two windows. An [`Anchor`] says where a calendar window
+//! begins: with `anchor = 28`, a month runs from one 28th to the next.
 
 use std::collections::BTreeMap;
 
@@ -121,7 +124,7 @@ impl Compiler<'_> {
 
         let fixed = anchor.and_then(|anchor| Anchor::parse(period, anchor));
         let anchor_at = match anchor.and_then(|anchor| anchor.strip_prefix(OF_ATTRIBUTE)) {
-            Some(name) => Setting::Slot(self.attribute(name)),
+            Some(name) => Setting::Slot(self.intern_attribute(name)),
             None => Setting::Fixed(fixed.unwrap_or(Anchor::default_of(period))),
         };
 
@@ -154,7 +157,7 @@ impl Compiler<'_> {
         if let Some(attribute) = name.strip_prefix(OF_ATTRIBUTE)
             && is_name(attribute)
         {
-            return Some(Setting::Slot(self.attribute(attribute)));
+            return Some(Setting::Slot(self.intern_attribute(attribute)));
         }
         if let Some(zone) = Zone::named(name) {
             return Some(Setting::Fixed(zone));
@@ -264,7 +267,9 @@ fn anchor_identity(text: &str, period: Period, periods: &[Period]) -> String {
         return String::new();
     }
 
-    // The anchor is for another window. Its number means the same unless it would move this one.
+    // The anchor is for another window. In a limit with days and months, `may 28` must give the day
+    // the same identity as `28` does. But `may 13` must not give it that of `13`, which would also
+    // make days begin at 13:00.
     let mut spellings =
         periods.iter().filter_map(|other| Some(Anchor::parse(*other, text)?.spelling(*other)));
     let number = spellings

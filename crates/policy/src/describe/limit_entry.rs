@@ -1,4 +1,7 @@
 //! The entry of one limit on the page of its API.
+//!
+//! Each setting is listed with its name, its value and its default: `"status", "403", "429"`.
+//! `policy show` leaves out those that have their default, and `policy diff` compares them all.
 
 use tollkeeper_engine::charge::ChargeOn;
 use tollkeeper_engine::quota::{Align, Kind};
@@ -95,7 +98,7 @@ pub(super) fn limit_entry<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEn
         PageSetting::new("split", payment.split_at.is_some().to_string(), "false"),
         PageSetting::new("was", value_or_none(payment.was.as_ref()), NONE),
         PageSetting::new("low", payment.low.map_or(NONE.to_owned(), |low| low.to_string()), NONE),
-        PageSetting::list("pays only for", heads(name, handle), NONE),
+        PageSetting::list("pays only for", limits_falling_back_to(name, handle), NONE),
         PageSetting::list("on", on.as_deref().map_or(Vec::new(), matches), "every request"),
         PageSetting::list("except", matches(except), NONE),
         PageSetting { name: "cost", rows: costs, is_default: costs_one },
@@ -130,9 +133,9 @@ pub(super) fn limit_entry<'a>(text: &'a LimitText, handle: &'a Handle) -> PageEn
         PageSetting::new("mode", mode.name(), Mode::Enforce.name()),
     ];
 
-    let counts = *mode != Mode::Off && *kind != Kind::Cap;
+    let has_counters = *mode != Mode::Off && *kind != Kind::Cap;
     PageEntry {
-        windows: if counts { windows } else { Vec::new() },
+        windows: if has_counters { windows } else { Vec::new() },
         ..PageEntry::new(PageSection::Limit, &name.value, settings)
     }
 }
@@ -143,7 +146,8 @@ fn answer_setting(written: Option<AnswerFrom>, windows: &[&Limit]) -> PageSettin
         |window: &Limit| window.share.map_or(AnswerFrom::Log, |_| AnswerFrom::Memory).name().into();
     let mut setting = by_window("answer", windows, from, AnswerFrom::Log.name());
 
-    // Under an API that answers from memory, the log is worth a word.
+    // `log` is the default. It is still shown if the limit itself names it, or if a window stays on
+    // the log although its API answers from memory.
     setting.is_default &=
         written.is_none() && windows.iter().all(|window| window.left_on_log().is_none());
     setting
@@ -222,7 +226,7 @@ fn by_window(
 }
 
 /// The limits that name this one in `otherwise`.
-fn heads(name: &Text, handle: &Handle) -> Vec<String> {
+fn limits_falling_back_to(name: &Text, handle: &Handle) -> Vec<String> {
     let names_it = |limit: &&Limit| {
         handle.limits.fallback_of(limit).any(|(_, next)| *next.name == *name.value)
     };

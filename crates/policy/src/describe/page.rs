@@ -120,6 +120,7 @@ fn rule<'a>(RuleText { denies, when, unless, status, code }: &RuleText) -> PageE
         None => {
             let conditions = [&when, &unless].into_iter().filter(|setting| !setting.is_default);
             let name = conditions.map(PageSetting::phrase).collect::<Vec<_>>().join(" ");
+            // The name already says the conditions, so `policy show` must not repeat them.
             when.is_default = true;
             unless.is_default = true;
             name

@@ -1,4 +1,7 @@
 //! Prepaid limits as operators see them: which limits have balances, and how a customer is named.
+//!
+//! To grant credits, an operator names a customer by attributes, such as `account=acme`.
+//! [`PrepaidLimit::customer`] turns these into the key that requests of that customer charge.
 
 use alloc::collections::BTreeMap;
 
@@ -87,6 +90,8 @@ impl PrepaidLimit<'_> {
             return Err(CustomerError::Empty(name.clone()));
         }
 
+        // If the limit counts by account and the operator gave an identity such as `api_key`, that
+        // pair is replaced by the account that is recorded for it.
         let lacks_account =
             self.is_per(ACCOUNT) && attributes.iter().all(|(name, _)| name != ACCOUNT);
         let identity =
@@ -132,7 +137,8 @@ impl PrepaidLimit<'_> {
         }
     }
 
-    /// Any attribute may be a secret, except for the account and what may be logged.
+    /// The readable name that is stored with a balance. It has only the account, and the attributes
+    /// that may be logged and are not identities. Any other may be a secret.
     fn name_of(&self, attributes: &[(String, String)]) -> Box<[u8]> {
         let mut name = Vec::new();
         for (position, per) in (0..u16::BITS).zip(self.limit.keys.names()) {

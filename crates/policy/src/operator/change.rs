@@ -109,8 +109,9 @@ impl OperatorChange {
         credits.orders.iter().any(Order::needs_format_7)
     }
 
-    /// What a change of a record costs, if it concerns so many counters. It is more than the number
-    /// of its bytes, and 160 stand for about the work of one identity.
+    /// An estimate of the size and work of a change that concerns so many counters, by which
+    /// [`batches`] are cut. It exceeds the bytes of the change: an identity weighs 160 plus its
+    /// texts. A change of anything but an override or an identity weighs as much as a whole batch.
     pub fn weight(&self, counters: usize) -> usize {
         let own = match self {
             Self::SetOverride(record) => OVERRIDE_WEIGHT + record.text_bytes(),
@@ -215,7 +216,7 @@ impl OperatorRecords {
         let overrides =
             self.overrides.oldest_first().map(|stored| OperatorChange::SetOverride(stored.record));
         let mut records = overrides.chain(self.identities.iter().map(OperatorChange::PutIdentity));
-        let single: Vec<_> = records.by_ref().take(FORMAT_3_OVERRIDES_MAX).collect();
+        let unbatched: Vec<_> = records.by_ref().take(FORMAT_3_OVERRIDES_MAX).collect();
 
         let weighed = records.map(|change| {
             let weight = change.weight(0);
@@ -223,7 +224,7 @@ impl OperatorRecords {
         });
 
         let principals = self.principals.iter().cloned().map(OperatorChange::PutPrincipal);
-        single.into_iter().chain(batches(weighed).map(OperatorChange::Batch)).chain(principals)
+        unbatched.into_iter().chain(batches(weighed).map(OperatorChange::Batch)).chain(principals)
     }
 }
 

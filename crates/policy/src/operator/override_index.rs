@@ -1,5 +1,9 @@
 //! The recorded overrides together with what they mean under one policy. A change of one override
 //! compiles only that one.
+//!
+//! An operator records an override by names, such as "500/min on the limit `search` for
+//! `user=ann`". Requests look it up by the id of a limit and a hashed key, which depend on the
+//! policy. If a new policy has no limit `search`, the record stays but is *unfit*: not in force.
 
 use std::collections::BTreeSet;
 
@@ -17,10 +21,10 @@ use super::override_records::{
 pub struct OverrideIndex {
     records: OverrideRecords,
     compiled: Overrides,
-    /// Those that do not fit the policy, by their order.
+    /// The overrides that do not fit the policy, in the order in which they were set.
     unfit: Trie<OverrideId>,
-    /// Those with an address in an unusual spelling, which data of format 3 can have, by the id of
-    /// the usual spelling.
+    /// The overrides that spell an address unusually, such as `2001:DB8::1` for `2001:db8::1`. Data
+    /// of format 3 can have them. Each is found by the id that the usual spelling would give it.
     respelled: Trie<OverrideId>,
 }
 

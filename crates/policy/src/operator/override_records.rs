@@ -35,8 +35,8 @@ pub struct OverrideRecord {
     pub who: String,
     /// Why it was set.
     pub reason: String,
-    /// 0, or a number up to [`LAYERS_MAX`] if it is on top. The overrides of a limit and a key
-    /// differ in it.
+    /// 0 for an ordinary override, or a number up to [`LAYERS_MAX`] for one that is set on top of
+    /// others. A limit and a key have at most one override in each layer.
     pub layer: u8,
 }
 
@@ -62,6 +62,9 @@ pub fn layer_id(id: OverrideId, layer: u8) -> OverrideId {
 
 /// Ends each text of an encoded record. UTF-8 never has this byte.
 const END: u8 = 0xFF;
+
+/// Stands for the mode in an encoded record that sets none.
+const NO_MODE: u8 = u8::MAX;
 
 /// Bytes of an encoded record before its texts: three numbers, the mode, three flags and the layer.
 const HEAD_BYTES: usize = 3 * size_of::<u64>() + 5;
@@ -152,7 +155,7 @@ impl StoredOverride {
         let mut out = Vec::with_capacity(HEAD_BYTES + record.text_bytes());
         let numbers = [order, set_at.as_nanos(), until.unwrap_or_default().as_nanos()];
         out.extend_from_slice(numbers.map(u64::to_ne_bytes).as_flattened());
-        out.push(mode.map_or(u8::MAX, |mode| mode as u8));
+        out.push(mode.map_or(NO_MODE, |mode| mode as u8));
         out.extend([key.is_some(), quota.is_some(), until.is_some()].map(u8::from));
         out.push(record.layer);
 
@@ -194,8 +197,11 @@ impl StoredOverride {
 /// All overrides.
 #[derive(Clone, Debug, Default)]
 pub struct OverrideRecords {
+    /// The encoded records.
     by_id: Trie<u8>,
+    /// Their ids, in the order in which they were set.
     by_order: Trie<OverrideId>,
+    /// The ids of those that end by themselves, the earliest end first.
     by_end: Trie<OverrideId>,
     last_order: u64,
 }
@@ -204,7 +210,8 @@ pub struct OverrideRecords {
 /// Each override is counted with this many bytes of them.
 const END_PATH_BYTES: u64 = 128;
 
-/// No node sets 2⁴⁸ overrides, so the number moves up to the bits that branches look at first.
+/// The key of an order in a [`Trie`], which branches on the highest bits first. No node sets 2⁴⁸
+/// overrides, so the number can be shifted up to these bits.
 pub(super) fn order_key(order: u64) -> u128 {
     const ORDER_BITS: u32 = 48;
     u128::from(order) << (u128::BITS - ORDER_BITS)

@@ -1,4 +1,7 @@
 //! Where the requests of a handle say which account they belong to.
+//!
+//! A request either names its account, as in `account=acme`, or brings an identity such as
+//! `api_key=k1`, which an operator has recorded for `acme` in [`Identities`].
 
 use super::identities::{AccountAttribute, AccountRef, Identities, IdentityHasher};
 use super::request::{NO_SLOT, Request};
@@ -42,11 +45,11 @@ impl AccountSlots {
         identified: Option<AccountRef<'i>>,
         identities: &'i Identities,
     ) -> Option<&'i [u8]> {
-        let own = identities.find(&self.accounts, account).and_then(|found| found.tier);
+        let tier_of_account = identities.find(&self.accounts, account).and_then(|found| found.tier);
         // Earlier releases, which recorded tiers with identities, used them only with a slot for
         // accounts.
-        if own.is_some() || self.account == NO_SLOT {
-            return own;
+        if tier_of_account.is_some() || self.account == NO_SLOT {
+            return tier_of_account;
         }
 
         let identified = identified?;

@@ -1,4 +1,8 @@
 //! Finds the calendar window of a request: the day, week, month, quarter or year in its time zone.
+//!
+//! With the [`Anchor`] 15, a request on 3 May is in the month from 15 April to 15 May. That is its
+//! *regular* window. After an account's anchor or zone has changed, a [`Transition`] may displace
+//! it.
 
 use tollkeeper_engine::kinds::{Boundaries, Period};
 use tollkeeper_engine::quota::Quota;
@@ -263,22 +267,22 @@ impl CalendarWindow {
     #[cold]
     fn find(&self, zone: &[u8], anchor: &[u8], now: UtcTime) -> Result<Boundaries, NoWindow> {
         let text = |bytes| core::str::from_utf8(bytes).ok();
-        let at_zone = match &self.zone {
+        let parsed_zone = match &self.zone {
             Setting::Fixed(zone) => zone.clone(),
             Setting::Slot(slot) => {
                 text(zone).and_then(Zone::named).ok_or(NoWindow::Invalid(*slot))?
             }
         };
 
-        let at_anchor = match &self.anchor {
+        let parsed_anchor = match &self.anchor {
             Setting::Fixed(anchor) => *anchor,
             Setting::Slot(slot) => text(anchor)
                 .and_then(|text| Anchor::parse(self.period, text))
                 .ok_or(NoWindow::Invalid(*slot))?,
         };
 
-        let at =
-            datetime::boundaries(&at_zone, self.period, at_anchor, now).ok_or(NoWindow::Past)?;
+        let at = datetime::boundaries(&parsed_zone, self.period, parsed_anchor, now)
+            .ok_or(NoWindow::Past)?;
         // The engine must be able to take the boundaries, too.
         Quota::calendar(1, self.period, at).map(|_| at).map_err(|_| NoWindow::Past)
     }

@@ -1,5 +1,5 @@
-//! Whose request it is, for a replay of logs. Unlike the server, that has all values and may show
-//! them.
+//! Names the customer of a request, such as `user=ann`, for the report of a replay of logs. Unlike
+//! a server, a replay has the values of all attributes, and may show them.
 
 use tollkeeper_engine::key::Key;
 

@@ -1,4 +1,8 @@
 //! An attribute that the policy declares: how its value is found, and put into normal form.
+//!
+//! Take an attribute from the query parameter `user` that ignores case. Both `?user=Ann` and
+//! `?user=Ann&user=ann` give `ann`. But `?user=ann&user=bob` is [`Unclear`], and a marker takes the
+//! place of the value.
 
 use crate::text::attribute::{AttributeText, Origin};
 

@@ -1,5 +1,8 @@
 //! What a handle finds out about a request before it looks at limits: its route sets and its
 //! customer.
+//!
+//! For `GET /orders` with `api_key=k1`, the [`Facts`] may say that the route is in the class
+//! `read`, and that the key is recorded for the account `acme` in the tier `pro`.
 
 use crate::path::normalize;
 use crate::text::words::{Mode, RuleEffect};
@@ -167,8 +170,8 @@ impl Handle {
         facts.tier_name = tier.map(|tier| tier.name.as_bytes());
     }
 
-    /// The method or the target. Each frontend has a maximum for what it reads, and here is none:
-    /// a limit must not fail because a client makes its path longer.
+    /// The method or the target. Its length is not checked here, because a limit must not fail when
+    /// a client makes its path longer. Each frontend has its own maximum for what it reads.
     fn route_value<'r>(
         &self,
         request: &Request<'r>,

@@ -1,4 +1,8 @@
 //! The compiled `per` of a limit.
+//!
+//! With `per = ["user", "method"]`, each pair of a user and a method has its own counter. Each
+//! entry becomes a [`KeyPart`], and the [`Key`] of a counter is a hash of their values in the
+//! [`LimitSpace`] of the limit.
 
 use tollkeeper_engine::key::{Key, LimitSpace};
 
@@ -48,8 +52,9 @@ impl KeyScheme {
         self.parts.iter().filter_map(KeyPart::entries)
     }
 
-    /// The values of a request, once for each counter that it may mean: where it lacks an attribute
-    /// whose entries have counters, the name of each entry stands in.
+    /// The values of a request, once for each counter that it may mean. With `model/entry` in `per`
+    /// and a table with three entries, a request without `model` gives three copies. Each has the
+    /// name of one entry as its model.
     pub(super) fn for_each_entry<'v>(
         &'v self,
         values: &[Option<&'v [u8]>],

@@ -70,7 +70,9 @@ impl Override {
 pub struct Overrides {
     /// For each limit, how many entries it has in `all` and `keyed`.
     counts: Vec<u32>,
+    /// The overrides for all keys of a limit.
     all: Trie<Ranked>,
+    /// The overrides for one key or one network.
     keyed: Trie<Ranked>,
     /// For each limit, how many of those entries are for networks of each size, the narrowest
     /// first.
@@ -103,7 +105,9 @@ fn network_bits(network: Option<NetworkPart>) -> u128 {
     (u128::from(prefix.0) + 1) << PREFIX_SHIFT | u128::from(position) << POSITION_SHIFT
 }
 
-/// What the overrides of one counter come to at `now`.
+/// What the overrides of one counter come to at `now`. The highest that has not ended counts. If it
+/// is on top and sets only a mode, it takes the quota from below: `shadow` on top of `500/min` is
+/// 500 a minute in shadow mode.
 #[inline]
 fn in_force(ranked: Option<&[Ranked]>, now: UtcTime) -> Option<Override> {
     let running = ranked?.iter().map(|ranked| ranked.value).filter(|value| value.is_in_force(now));

@@ -22,8 +22,10 @@ const PREPARED_MAX: usize = 1024;
 /// The prepared charges of a handle.
 #[derive(Clone, Default)]
 pub(crate) struct PreparedCharges {
-    /// One for each limit, for the first tier, for the second and so on, and then for no tier.
+    /// A row for each tier, and a last one for requests without a tier. Each row has a charge for
+    /// each limit, so 3 limits and 2 tiers make 9.
     charges: Box<[PreparedCharge]>,
+    /// The number of limits, which is the length of a row.
     limits: usize,
 }
 
@@ -42,6 +44,8 @@ pub(crate) struct PreparedCharge {
     pub(super) default_cost: u64,
     /// Whether the charge needs no value but the one in `key_slot`, as the request has it.
     pub(super) is_plain: bool,
+    /// The slot of the only attribute in the key. It means nothing unless `is_plain` is set and the
+    /// limit has a counter.
     pub(super) key_slot: u16,
 }
 
@@ -96,7 +100,7 @@ impl PreparedCharges {
 impl PreparedCharge {
     fn new(limit: &Limit, tier: Option<u16>) -> Self {
         let facts = Facts::of_tier(tier);
-        let is_fixed = limit.mode != Mode::Off
+        let is_known_by_tier = limit.mode != Mode::Off
             && limit.capacity.quotas.depends_only_on_tier()
             && limit.pricing.costs.depends_only_on_tier()
             && !limit.pricing.has_weights()
@@ -110,7 +114,7 @@ impl PreparedCharge {
         });
 
         let missing = match (&quota, &limit.capacity.calendar) {
-            _ if !is_fixed || cost.is_none() => Missing::Everything,
+            _ if !is_known_by_tier || cost.is_none() => Missing::Everything,
             (None, _) => Missing::Everything,
             (Some(Quota::Cap(_)), _) if limit.keys.parts.is_empty() => Missing::Nothing,
             (Some(Quota::Calendar(_)), Some(calendar)) => Missing::KeyAndWindow(calendar.spec),

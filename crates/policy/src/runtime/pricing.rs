@@ -1,4 +1,7 @@
 //! The compiled `meter` and `cost` of a limit.
+//!
+//! A request brings an amount of a meter, and the cost multiplies it. With `meter = "tokens"` and
+//! `cost = 2`, a request with 300 tokens is charged 600 units.
 
 use tollkeeper_engine::charge::Effect;
 

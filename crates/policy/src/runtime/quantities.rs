@@ -1,4 +1,7 @@
 //! Writes the quantities of a limit into headers and bodies.
+//!
+//! A [`Field`] says which number of a [`Reading`] to write. If a quota is refilled in 1.25 seconds,
+//! `reset_s` is `2`, `reset_ms` is `1250`, and `reset_go` is `1.25s`.
 
 use core::fmt::{self, Write};
 

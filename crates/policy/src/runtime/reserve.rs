@@ -3,6 +3,9 @@
 //! A settlement names only amounts, so the reservation must know what each limit charges for one
 //! unit of its meter. The request is therefore resolved with at least 1 of every meter, and each
 //! cost is then divided by the amount.
+//!
+//! For example, an estimate of 500 tokens that is charged 1,000 units shows a price of 2. A
+//! settlement of 300 tokens then costs 600.
 
 use tollkeeper_engine::charge::{Charge, ChargeOn, Sharing};
 use tollkeeper_engine::quota::{Quota, UNITS_MAX};
@@ -110,21 +113,21 @@ impl Limits {
             let Price { weights, each, is_blocked } =
                 if needs_price { price_at(position, charge) } else { Price::default() };
 
-            let mut new = Terms {
+            let mut limit_terms = Terms {
                 weights,
                 ..Terms::plain(limit.pricing.meter as u8, 0, limit.charging.unsettled)
             };
-            let resolved_amount = new.amount(amounts, |wanted| wanted.amount.max(1));
-            new.each = each.unwrap_or(charge.cost / resolved_amount.max(1));
-            let least = new.amount(amounts, |wanted| wanted.at_least);
-            charge.cost = new.each.saturating_mul(least).min(UNITS_MAX);
+            let resolved_amount = limit_terms.amount(amounts, |wanted| wanted.amount.max(1));
+            limit_terms.each = each.unwrap_or(charge.cost / resolved_amount.max(1));
+            let least_amount = limit_terms.amount(amounts, |wanted| wanted.at_least);
+            charge.cost = limit_terms.each.saturating_mul(least_amount).min(UNITS_MAX);
 
             // Even an estimate of 0 needs a limit that could pay its settlement.
             let is_empty_link = limit.chain.is_link() && matches!(charge.quota, Quota::Blocked(_));
-            if new.each > 0 && (charge.is_payment() || is_empty_link || is_blocked) {
+            if limit_terms.each > 0 && (charge.is_payment() || is_empty_link || is_blocked) {
                 charge.cost = charge.cost.max(1);
             }
-            terms.push(new);
+            terms.push(limit_terms);
 
             // An estimate has not been used yet, so it must fit.
             if charge.on == ChargeOn::PastUse {
@@ -132,7 +135,8 @@ impl Limits {
             } else if charge.on.is_past_use() {
                 *charge = charge.sharing(Sharing::Split);
             }
-            // It does not wait itself, but its refund must not shorten the queue of those who do.
+            // A reservation is never delayed. It still takes a turn, so that its refund does not
+            // shorten the queue of the requests that are.
             if limit.charging.delay.is_some() {
                 charge.on = ChargeOn::Turn(MaxDelay::NONE);
             }

@@ -56,7 +56,7 @@ impl SingleLimit {
             return None;
         }
 
-        let plain = limit.mode == Mode::Enforce
+        let is_simple = limit.mode == Mode::Enforce
             && limit.charging.on == ChargeOn::Allow
             && matches!(limit.kind(), Kind::Bucket | Kind::Fixed | Kind::Sliding)
             && limit.charging.delay.is_none()
@@ -65,18 +65,17 @@ impl SingleLimit {
             && limit.scope.except.is_empty();
 
         let [KeyPart::Slot(slot) | KeyPart::Ip(slot)] = *limit.keys.parts else { return None };
-        let quota = limit.capacity.quotas.same().copied().flatten().filter(|_| plain)?;
+        let quota = limit.capacity.quotas.same().copied().flatten().filter(|_| is_simple)?;
         if let Quota::Unlimited(_) = quota {
             return None;
         }
 
+        let unit_cost = *limit.pricing.costs.same().filter(|cost| **cost > 0)?;
         Some(Self {
             slot,
             limit_index: index as u16,
             limit: limit.id,
-            cost: limit
-                .pricing
-                .default_cost(*limit.pricing.costs.same().filter(|cost| **cost > 0)?),
+            cost: limit.pricing.default_cost(unit_cost),
             quota,
             space: limit.keys.space,
             is_address: *limit.keys.parts == [KeyPart::Ip(slot)],

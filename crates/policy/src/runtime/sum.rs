@@ -1,4 +1,6 @@
 //! The summands of a meter that is a weighted sum.
+//!
+//! With `meter.price = { input = 1, output = 6 }`, 100 of input and 10 of output come to 160.
 
 use tollkeeper_engine::reservation::Weight;
 

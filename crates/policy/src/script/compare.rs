@@ -1,4 +1,7 @@
 //! Compares what a step has found with what its test expects.
+//!
+//! A step with `expect = "deny"` and `status = 429` has two values. Each either counts as passed,
+//! or adds a [`TestFailure`] to the outcome of the test.
 
 use tollkeeper_engine::decision::Verdict;
 
@@ -13,7 +16,7 @@ use super::reservations::NamedReservations;
 pub(super) struct Compare<'a> {
     pub(super) step: &'a TestStep,
     /// Which repetition of the step it is, from 1.
-    pub(super) time: u64,
+    pub(super) repetition: u64,
     pub(super) outcome: &'a mut TestOutcome,
 }
 
@@ -42,19 +45,20 @@ impl Compare<'_> {
         }
     }
 
+    /// Counts a value as passed, or records a failure. `what` names it in the report.
     pub(super) fn value(&mut self, what: &str, found: &str, expected: &str) {
         if found == expected {
             self.outcome.passed += 1;
         } else {
-            self.differs(what, found.to_owned(), expected.to_owned());
+            self.fail(what, found.to_owned(), expected.to_owned());
         }
     }
 
-    pub(super) fn differs(&mut self, what: &str, found: String, expected: String) {
+    pub(super) fn fail(&mut self, what: &str, found: String, expected: String) {
         self.outcome.failures.push(TestFailure {
             line: self.step.line,
             send: self.step.said.clone(),
-            time: (self.time, self.step.times),
+            time: (self.repetition, self.step.times),
             what: what.to_owned(),
             found,
             expected,
@@ -96,7 +100,7 @@ impl core::fmt::Display for FoundDecision<'_> {
 }
 
 impl Expected {
-    pub(super) fn is(&self, found: &FoundDecision<'_>) -> bool {
+    pub(super) fn matches(&self, found: &FoundDecision<'_>) -> bool {
         match (self, found.verdict) {
             (Self::Bypass, Verdict::Allow) => found.bypassed,
             (Self::PaidBy(name), Verdict::Allow) => found.payers.contains(&name.as_str()),

@@ -12,7 +12,7 @@ use crate::runtime::identities::{ACCOUNT, Account, Identities, Identity};
 use crate::runtime::limit::without_window;
 use crate::runtime::request::Request;
 use crate::runtime::slots::SlotUse;
-use crate::text::amount::{Measure, amount_alone};
+use crate::text::amount::{Measure, parse_amount_in};
 use crate::text::code::ErrorCode;
 use crate::text::document::{ActionText, IdentityText, REQUESTS, StepText, TestText};
 use crate::text::error::{Errors, did_you_mean, similar_or_all};
@@ -330,7 +330,7 @@ fn signed(node: &TomlNode, measure: Measure, errors: &mut Errors) -> Option<Sign
                 Some(rest) => (rest, true),
                 None => (text.value.as_str(), false),
             };
-            match amount_alone(rest, measure) {
+            match parse_amount_in(rest, measure) {
                 Ok(amount) => Some(SignedAmount { amount, is_negative }),
                 Err(error) => {
                     errors.push(ErrorCode::Quota, text.span, error.to_string());

@@ -1,4 +1,5 @@
-//! The grants of one test.
+//! Performs the `grant` steps of one test. Each adds prepaid credits to the balance of a customer,
+//! as `tollkeeper credits grant` does on a server.
 
 use tollkeeper_engine::credits::{NewGrant, Order, OrderError};
 use tollkeeper_engine::key::Key;

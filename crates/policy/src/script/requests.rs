@@ -24,6 +24,7 @@ use super::reservations::NamedReservations;
 pub(super) struct Buffers {
     scratch: Scratch,
     charges: Vec<Charge>,
+    /// For each charge, the index of its limit in the handle.
     pub(super) limits: Vec<u16>,
     pub(super) details: Details,
     pub(super) rendered: Rendered,
@@ -89,6 +90,7 @@ impl Buffers {
         let mut costs = Vec::new();
         let mut reservation = None;
         if let Some((ReservationStep { name, at_least, .. }, reservations)) = reserves {
+            // `begin_reservation` lowers each minimum to the amount, so `u64::MAX` asks for all.
             let at_least: Vec<u64> =
                 at_least.iter().map(|amount| amount.unwrap_or(u64::MAX)).collect();
             let step;
@@ -191,8 +193,12 @@ impl Buffers {
         limit: &str,
     ) -> Result<Vec<Charge>, ResolveError> {
         self.resolve(handle, request, context)?;
-        let named: Vec<u16> =
-            self.limits.iter().copied().filter(|index| is_of(handle, *index, limit)).collect();
+        let named: Vec<u16> = self
+            .limits
+            .iter()
+            .copied()
+            .filter(|index| is_limit_named(handle, *index, limit))
+            .collect();
         let reached = self.charges.iter().zip(&self.limits).filter(|(_, index)| {
             let link = &handle.limits()[usize::from(**index)];
             let is_later_link = link.chain.is_split && handle.limits.reaches(&named, link);
@@ -213,7 +219,8 @@ impl Buffers {
         charges.clear();
         limits.clear();
         let indexes = 0..handle.limits().len() as u16;
-        let named: Vec<u16> = indexes.filter(|index| is_of(handle, *index, limit)).collect();
+        let named: Vec<u16> =
+            indexes.filter(|index| is_limit_named(handle, *index, limit)).collect();
         handle.resolve_named(&named, request, context, scratch, charges, limits)?;
 
         let mut own = Vec::new();
@@ -233,7 +240,8 @@ impl Buffers {
 
     /// Units that are left in a limit that the last request was checked on.
     pub(super) fn remaining(&self, handle: &Handle, limit: &str) -> Option<u64> {
-        let position = self.limits.iter().position(|index| is_of(handle, *index, limit))?;
+        let position =
+            self.limits.iter().position(|index| is_limit_named(handle, *index, limit))?;
         self.details.readings.get(position).map(Reading::remaining)
     }
 
@@ -250,6 +258,6 @@ impl Buffers {
 }
 
 /// Whether `name` means the limit with this index.
-fn is_of(handle: &Handle, index: u16, name: &str) -> bool {
+fn is_limit_named(handle: &Handle, index: u16, name: &str) -> bool {
     handle.limits().get(usize::from(index)).is_some_and(|limit| limit.is_named(name))
 }

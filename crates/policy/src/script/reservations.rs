@@ -1,4 +1,7 @@
 //! The reservations of one test, by the names that its steps give them.
+//!
+//! The engine knows a reservation by an id, which the author of a test cannot know. So one step
+//! reserves under a name, and later steps prolong, settle or cancel by that name.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,8 @@
 //! Runs tests. Each has a state of its own, and ends at the first step with an unexpected result.
+//!
+//! A step such as `{ at = "1s", send = "GET /", times = 3, expect = "allow" }` sets the simulated
+//! clock to one second after the start, sends three requests through the engine, and compares each
+//! decision. Status, headers and body are compared only for the last of them.
 
 use std::collections::HashMap;
 
@@ -96,7 +100,7 @@ impl Run<'_> {
             self.state.expire(&mut Stamp::at(now));
         }
 
-        let mut compare = Compare { step, time: 1, outcome };
+        let mut compare = Compare { step, repetition: 1, outcome };
         match &step.action {
             StepAction::Send { permit } => self.send(&request, permit.as_ref(), test, &at, compare),
             StepAction::FollowUp => self.follow_up(now, compare),
@@ -106,17 +110,13 @@ impl Run<'_> {
                 let limit = &self.handle.limits()[grant.limit];
                 let key = self.handle.key_by_attributes(limit, &request, &context);
                 if let Err(error) = self.grants.perform(grant, limit, key, utc) {
-                    compare.differs("grant", error.to_string(), "a new grant".to_owned());
+                    compare.fail("grant", error.to_string(), "a new grant".to_owned());
                 }
             }
             StepAction::Adjust(adjustment) => {
                 let adjusted = self.buffers.adjust(self.handle, &request, &at, adjustment);
                 if let Err(error) = adjusted {
-                    compare.differs(
-                        "adjustment",
-                        error.to_string(),
-                        "an adjusted counter".to_owned(),
-                    );
+                    compare.fail("adjustment", error.to_string(), "an adjusted counter".to_owned());
                 }
             }
         }
@@ -127,9 +127,7 @@ impl Run<'_> {
         let Some(step) = &compare.step.reservation else { return };
         match self.reservations.follow_up(step, self.handle, self.state, now) {
             Ok(_) => compare.granted(self.handle, &self.reservations),
-            Err(error) => {
-                compare.differs("reservation", error.to_string(), "an open one".to_owned())
-            }
+            Err(error) => compare.fail("reservation", error.to_string(), "an open one".to_owned()),
         }
     }
 
@@ -138,7 +136,7 @@ impl Run<'_> {
         for _ in 0..compare.step.times {
             if let Err(error) = self.buffers.report(self.handle, request, at) {
                 let expected = "a report that can be counted".to_owned();
-                return compare.differs("report", error.to_string(), expected);
+                return compare.fail("report", error.to_string(), expected);
             }
         }
     }
@@ -150,7 +148,7 @@ impl Run<'_> {
             self.state.apply_at(command, Operands::default(), now, &mut Details::default())
         });
         if released.is_none_or(|outcome| outcome == Outcome::Released(0)) {
-            compare.differs("permit", "nothing held".to_owned(), "a permit".to_owned());
+            compare.fail("permit", "nothing held".to_owned(), "a permit".to_owned());
         }
     }
 
@@ -164,13 +162,13 @@ impl Run<'_> {
         mut compare: Compare<'_>,
     ) {
         let step = compare.step;
-        for time in 1..=step.times {
-            compare.time = time;
+        for repetition in 1..=step.times {
+            compare.repetition = repetition;
             let reserves = step.reservation.as_ref().zip(Some(&mut self.reservations));
             let sent = match self.buffers.decide(self.handle, request, reserves, at) {
                 Ok(sent) => sent,
                 Err(error) => {
-                    return compare.differs("decision", error.to_string(), step.expected());
+                    return compare.fail("decision", error.to_string(), step.expected());
                 }
             };
 
@@ -179,21 +177,21 @@ impl Run<'_> {
                     Some(permit) => drop(self.permits.insert(name.clone(), permit.id)),
                     None => {
                         let expected = format!("a permit called {name}");
-                        return compare.differs("permit", "none".to_owned(), expected);
+                        return compare.fail("permit", "none".to_owned(), expected);
                     }
                 }
             }
 
             if let Some(expected) = &step.expect {
-                let found = self.found(&sent);
-                if expected.is(&found) {
+                let found = self.decision_in_words(&sent);
+                if expected.matches(&found) {
                     compare.outcome.passed += 1;
                 } else {
-                    return compare.differs("decision", found.to_string(), step.expected());
+                    return compare.fail("decision", found.to_string(), step.expected());
                 }
             }
 
-            if time == step.times {
+            if repetition == step.times {
                 let requester = Requester { request, identities: &test.identities };
                 self.buffers.render(self.handle, requester, &sent);
                 self.compare_last_answer(&sent, &mut compare);
@@ -220,7 +218,7 @@ impl Run<'_> {
         }
     }
 
-    fn found(&self, sent: &SentRequest) -> FoundDecision<'_> {
+    fn decision_in_words(&self, sent: &SentRequest) -> FoundDecision<'_> {
         let SentRequest { resolved, decision } = sent;
         let verdict = decision.verdict;
         if let Ok(Resolved { rule: Some(rule), .. }) = resolved {

@@ -1,4 +1,7 @@
 //! Splits the request of a step into words, and knows when quotes keep a value together.
+//!
+//! In `GET / agent="a b"` the quotes delimit the value `a b`. In `GET / etag="x"` they may belong
+//! to the value. [`Quotes::of`] chooses one meaning for all steps of a test.
 
 use crate::runtime::handle::Handle;
 
@@ -28,23 +31,24 @@ impl Quotes {
         let mut rest = request;
         core::iter::from_fn(move || {
             rest = rest.trim_start();
-            let plain = rest.find(char::is_whitespace).unwrap_or(rest.len());
-            let equals = rest[..plain].find('=').filter(|_| !rest.starts_with('/'));
-            let quoted = equals.and_then(|at| Some(at + 1 + self.length(&rest[at + 1..])?));
+            let next_space = rest.find(char::is_whitespace).unwrap_or(rest.len());
+            let equals = rest[..next_space].find('=').filter(|_| !rest.starts_with('/'));
+            let quoted_end =
+                equals.and_then(|at| Some(at + 1 + self.quoted_length(&rest[at + 1..])?));
             let word;
-            (word, rest) = rest.split_at(quoted.unwrap_or(plain));
+            (word, rest) = rest.split_at(quoted_end.unwrap_or(next_space));
             (!word.is_empty()).then_some(word)
         })
     }
 
     /// The value that the text after the `=` of a word stands for.
     pub(super) fn value(self, written: &str) -> &str {
-        self.length(written).map_or(written, |length| &written[1..length - 1])
+        self.quoted_length(written).map_or(written, |length| &written[1..length - 1])
     }
 
     /// The length of the quoted value that a text begins with. It ends with the first quote of the
     /// same kind that ends a word.
-    fn length(self, text: &str) -> Option<usize> {
+    fn quoted_length(self, text: &str) -> Option<usize> {
         let is_quote = |first: &char| self == Self::Delimiters && matches!(first, '"' | '\'');
         let quote = text.chars().next().filter(is_quote)?;
         let mut ends = text.match_indices(quote).skip(1).map(|(at, _)| at + 1);
@@ -63,7 +67,7 @@ fn needs_delimiters(request: &str, handle: &Handle) -> bool {
 fn is_always_delimited(word: &str, handle: &Handle) -> bool {
     let Some((name, value)) = word.split_once('=') else { return false };
     let is_special = name.starts_with('@') || handle.slots.declaration(name).is_some();
-    is_special && Quotes::Delimiters.length(value).is_some()
+    is_special && Quotes::Delimiters.quoted_length(value).is_some()
 }
 
 fn is_attribute(word: &str, handle: &Handle) -> bool {

@@ -13,6 +13,9 @@ const MILLISECOND: u64 = SECOND / 1_000;
 /// The digits after each comma in `10,000`.
 const GROUP_DIGITS: usize = 3;
 
+/// Words of the grammar of quotas, as in `60 per min burst 120`. They are never an amount's unit.
+const QUOTA_WORDS: [&str; 2] = ["per", "burst"];
+
 /// A unit of time.
 pub(super) struct TimeUnit {
     /// Its spellings.
@@ -111,12 +114,12 @@ impl Measure {
         measure.map_or(Self::Count, |(_, measure)| measure)
     }
 
-    /// How many units of the meter one written unit is. `None` if the meter does not have such a
-    /// unit.
+    /// How many units of the meter one written unit is: `min` is 60 for `media_seconds`, and 60,000
+    /// for `gpu_ms`. `None` if the meter does not have such a unit.
     fn factor(self, unit: &str) -> Option<u64> {
-        let time = |meter_unit: u64| {
+        let time = |meter_nanos: u64| {
             let nanos = TIME_UNITS[time_unit(unit)?].nanos;
-            nanos.is_multiple_of(meter_unit).then(|| nanos / meter_unit)
+            nanos.is_multiple_of(meter_nanos).then(|| nanos / meter_nanos)
         };
         match self {
             Self::Count => None,
@@ -126,23 +129,15 @@ impl Measure {
         }
     }
 
-    /// Writes an amount in the largest unit that fits: `25GB`, `90min`.
+    /// Writes an amount in the largest unit that divides it exactly: 5,400 seconds are `90min`.
     pub(crate) fn write(self, amount: u64) -> String {
-        let meter_unit = match self {
-            Self::Count => return amount.to_string(),
-            Self::Bytes => 1,
-            Self::Seconds => SECOND,
-            Self::Millis => MILLISECOND,
-        };
-        let times = TIME_UNITS.iter().map(|unit| (unit.written[0], unit.nanos));
-        let units: Vec<(&str, u64)> = match self {
-            Self::Bytes => SIZES.to_vec(),
-            _ => times.filter(|(_, nanos)| *nanos >= meter_unit).collect(),
-        };
+        let sizes = SIZES.iter().map(|(written, _)| *written);
+        let times = TIME_UNITS.iter().map(|unit| unit.written[0]);
+        let units = sizes.chain(times).filter_map(|unit| Some((unit, self.factor(unit)?)));
 
-        let fits = |(_, size): &&(&str, u64)| amount.is_multiple_of(size / meter_unit);
-        match units.iter().filter(fits).max_by_key(|(_, size)| size) {
-            Some((written, size)) => format!("{}{written}", amount / (size / meter_unit)),
+        let exact = units.filter(|(_, factor)| amount.is_multiple_of(*factor));
+        match exact.max_by_key(|(_, factor)| *factor) {
+            Some((unit, factor)) => format!("{}{unit}", amount / factor),
             None => amount.to_string(),
         }
     }
@@ -151,14 +146,16 @@ impl Measure {
     fn wrong_unit(self, number: u64, unit: &str) -> (String, String) {
         let mut sizes = SIZES.iter().map(|(written, _)| *written);
         let size = sizes.find(|size| size.eq_ignore_ascii_case(unit));
-        let thousands = match unit {
-            "k" | "K" => 1_000,
-            "M" => 1_000_000,
-            _ => 0,
+        let multiplier = match unit {
+            "k" | "K" => Some(1_000),
+            "M" => Some(1_000_000),
+            _ => None,
         };
 
         let help = match self {
-            Self::Count if thousands > 0 => format!("write `{}`", number.saturating_mul(thousands)),
+            Self::Count if let Some(multiplier) = multiplier => {
+                format!("write `{}`", number.saturating_mul(multiplier))
+            }
             Self::Count if size.is_none() && time_unit(unit).is_none() => {
                 let message = format!("`{unit}` is not expected here");
                 return (message, "write the number alone, as in \"60/min\"".to_owned());
@@ -186,8 +183,8 @@ fn time_unit(word: &str) -> Option<usize> {
     TIME_UNITS.iter().position(|unit| unit.written.contains(&word))
 }
 
-/// Reads an amount of a meter: `10MB`.
-pub(crate) fn amount_alone(text: &str, measure: Measure) -> Result<u64, ValueTextError> {
+/// Reads a text that is one amount in the units of `measure`, such as `10MB`.
+pub(crate) fn parse_amount_in(text: &str, measure: Measure) -> Result<u64, ValueTextError> {
     let amount = Tokenizer::new(text).all(|reader| reader.amount(measure));
     amount.map_err(|error| error.or_help("an amount is one number, as in \"10MB\""))
 }
@@ -195,13 +192,16 @@ pub(crate) fn amount_alone(text: &str, measure: Measure) -> Result<u64, ValueTex
 /// Reads an amount of the meter with this name, from outside a policy.
 ///
 /// # Errors
-/// The text is malformed, or its unit does not fit.
+/// The text is malformed, or the meter does not have its unit.
 pub fn parse_amount(meter: &str, text: &str) -> Result<u64, ValueTextError> {
-    amount_alone(text, Measure::of(meter))
+    parse_amount_in(text, Measure::of(meter))
 }
 
 /// Reads a duration: `1500ms`, `10s`, `2 hours`.
-pub(crate) fn read_duration(text: &str) -> Result<Nanos, ValueTextError> {
+///
+/// # Errors
+/// The text is not one whole number with one unit of time.
+pub fn parse_duration(text: &str) -> Result<Nanos, ValueTextError> {
     let duration = Tokenizer::new(text).all(|reader| {
         let count = reader.number()?;
         let unit = reader.time_unit()?;
@@ -211,26 +211,18 @@ pub(crate) fn read_duration(text: &str) -> Result<Nanos, ValueTextError> {
         .map_err(|error| error.or_help("a duration is one number and one unit, as in \"90min\""))
 }
 
-/// Reads a duration, such as `90s` or `2min`, from outside a policy.
-///
-/// # Errors
-/// The text is malformed, or its unit does not fit.
-pub fn parse_duration(text: &str) -> Result<Nanos, ValueTextError> {
-    read_duration(text)
-}
-
-/// Writes a duration in policy syntax, in the longest unit that fits: `90s`, `2min`.
+/// Writes a duration in policy syntax, in the longest unit that divides it exactly: `90s`, `2min`.
 pub fn format_duration(duration: Nanos) -> String {
     let (count, unit) = in_longest_unit(duration);
     format!("{count}{}", TIME_UNITS[unit].written[0])
 }
 
-/// A duration as a whole number of the longest unit that fits. The unit is an index in
+/// A duration as a count of the longest unit that divides it exactly, and the index of that unit in
 /// [`TIME_UNITS`].
 pub(super) fn in_longest_unit(duration: Nanos) -> (u64, usize) {
     let nanos = duration.get();
-    let fits = |unit: &TimeUnit| nanos >= unit.nanos && nanos.is_multiple_of(unit.nanos);
-    let unit = TIME_UNITS.iter().rposition(fits).unwrap_or_default();
+    let divides = |unit: &TimeUnit| nanos >= unit.nanos && nanos.is_multiple_of(unit.nanos);
+    let unit = TIME_UNITS.iter().rposition(divides).unwrap_or_default();
     (nanos / TIME_UNITS[unit].nanos, unit)
 }
 
@@ -360,7 +352,7 @@ impl<'t> Tokenizer<'t> {
         let start = self.peek().at;
         let number = self.number()?;
         let unit = self.peek();
-        if !unit.is_word() || ["per", "burst"].contains(&unit.text) {
+        if !unit.is_word() || QUOTA_WORDS.contains(&unit.text) {
             return Ok(number);
         }
 
@@ -447,7 +439,7 @@ mod tests {
             ("stored_bytes", "25 GB", 25_000_000_000),
             ("media_seconds", "10 minutes", 600),
         ] {
-            assert_eq!(amount_alone(text, Measure::of(meter)), Ok(units), "{meter} {text}");
+            assert_eq!(parse_amount_in(text, Measure::of(meter)), Ok(units), "{meter} {text}");
         }
         for (meter, text, message, help) in [
             ("files", "20MB", "`MB` is not a unit of this meter", "the name of a meter says"),
@@ -471,7 +463,7 @@ mod tests {
                 "take a longer window or a smaller unit",
             ),
         ] {
-            let error = amount_alone(text, Measure::of(meter)).unwrap_err();
+            let error = parse_amount_in(text, Measure::of(meter)).unwrap_err();
             assert_eq!(error.message, message);
             assert!(error.help.unwrap_or_default().starts_with(help));
         }
@@ -487,7 +479,7 @@ mod tests {
             ("12µs|12us", 12_000),
         ] {
             for text in texts.split('|') {
-                assert_eq!(read_duration(text), Ok(Nanos::new(nanos)), "{text}");
+                assert_eq!(parse_duration(text), Ok(Nanos::new(nanos)), "{text}");
             }
         }
         for (text, message) in [
@@ -509,7 +501,7 @@ mod tests {
         fn a_duration_reads_back_as_written(count in 0..=UNITS_MAX, unit in 0..TIME_UNITS.len()) {
             let duration = Nanos::new(count.saturating_mul(TIME_UNITS[unit].nanos));
             let written = format_duration(duration);
-            prop_assert!(read_duration(&written) == Ok(duration) || duration.get() == u64::MAX, "{}", written);
+            prop_assert!(parse_duration(&written) == Ok(duration) || duration.get() == u64::MAX, "{}", written);
         }
     }
 }

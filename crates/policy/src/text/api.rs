@@ -8,7 +8,8 @@ use super::code::ErrorCode;
 use super::document::{ApiText, ClassText, HeadersText, RuleText, TextsByDenial, TierText};
 use super::error::Errors;
 use super::keys::{
-    Hints, Keys, check_name, choice, entries, entries_or, status, table_or, text, texts, too_many,
+    Hints, Keys, check_name, choice, entries, entries_or, report_if_too_many, status, table_or,
+    text, texts,
 };
 use super::matching::matches;
 use super::matching::route;
@@ -192,7 +193,7 @@ fn read_reply(keys: &mut Keys<'_>, api: &mut ApiText, errors: &mut Errors) {
 /// Reads `log_attrs`: a list of attributes without duplicates.
 fn logged(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
     let names = texts(node, errors);
-    too_many("attributes", names.len(), SLOTS_MAX, node.span, errors);
+    report_if_too_many("attributes", names.len(), SLOTS_MAX, node.span, errors);
 
     let mut known: Vec<Text> = Vec::new();
     for name in names.iter().take(SLOTS_MAX) {
@@ -227,7 +228,7 @@ fn tiers(node: &TomlNode, errors: &mut Errors) -> Vec<TierText> {
         }
     };
 
-    too_many("tiers", count, LIST_ENTRIES_MAX, node.span, errors);
+    report_if_too_many("tiers", count, LIST_ENTRIES_MAX, node.span, errors);
     if count == 0 {
         errors.push(ErrorCode::Empty, node.span, "`tiers` is empty");
     }
@@ -252,7 +253,7 @@ fn identities(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
     let mut found: Vec<Text> = Vec::new();
     if let Some(entry) = keys.take("account") {
         let names = texts(&entry.node, errors);
-        too_many("attributes", names.len(), SLOTS_MAX, entry.node.span, errors);
+        report_if_too_many("attributes", names.len(), SLOTS_MAX, entry.node.span, errors);
         for name in names.into_iter().take(SLOTS_MAX) {
             check_name("attribute", name, errors);
             let is_repeated = found.iter().any(|known| known.value == name.value);
@@ -280,7 +281,7 @@ fn class(entry: &TomlEntry, errors: &mut Errors) -> ClassText {
         let message = format!("class `{}` is empty", entry.key.value);
         errors.push(ErrorCode::Empty, entry.key.span, message);
     }
-    too_many("entries", routes.len(), LIST_ENTRIES_MAX, entry.key.span, errors);
+    report_if_too_many("entries", routes.len(), LIST_ENTRIES_MAX, entry.key.span, errors);
 
     let routes =
         routes.into_iter().take(LIST_ENTRIES_MAX).filter_map(|text| route(text, errors)).collect();
@@ -306,7 +307,7 @@ fn rules(
     errors: &mut Errors,
 ) -> Vec<RuleText> {
     let nodes = node.as_list();
-    too_many("rules", nodes.len(), LIST_ENTRIES_MAX, node.span, errors);
+    report_if_too_many("rules", nodes.len(), LIST_ENTRIES_MAX, node.span, errors);
     nodes
         .iter()
         .take(LIST_ENTRIES_MAX)

@@ -6,7 +6,9 @@ use crate::maxima::{ACCOUNT_VALUE_BYTES_MAX, SLOTS_MAX};
 
 use super::code::ErrorCode;
 use super::error::Errors;
-use super::keys::{Hints, Keys, check_name, entries_or, expected, table_or, text, too_many};
+use super::keys::{
+    Hints, Keys, check_name, entries_or, expected, report_if_too_many, table_or, text,
+};
 use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
 
 /// The longest name of a parameter, a cookie, a header or a claim.
@@ -130,7 +132,7 @@ impl fmt::Display for AttributeText {
 pub(super) fn attributes(node: &TomlNode, errors: &mut Errors) -> Vec<AttributeText> {
     let help = "each attribute has a name, as in `attribute.key = { query = \"api_key\" }`";
     let entries = entries_or(node, help, errors);
-    too_many("attributes", entries.len(), SLOTS_MAX, node.span, errors);
+    report_if_too_many("attributes", entries.len(), SLOTS_MAX, node.span, errors);
     if matches!(&node.value, TomlValue::Table(table) if table.entries.is_empty()) {
         errors.push_with_help(ErrorCode::Empty, node.span, "`attribute` is empty", help);
     }
@@ -272,7 +274,7 @@ fn default(entry: &TomlEntry, is_of_account: bool, errors: &mut Errors) -> Optio
         TomlValue::Integer(Some(number)) => Text::made(number.to_string(), entry.node.span),
         _ => text(&entry.node, errors)?.clone(),
     };
-    too_many("bytes", value.value.len(), ACCOUNT_VALUE_BYTES_MAX, value.span, errors);
+    report_if_too_many("bytes", value.value.len(), ACCOUNT_VALUE_BYTES_MAX, value.span, errors);
     Some(value)
 }
 
@@ -297,7 +299,7 @@ fn source_name(
     errors: &mut Errors,
 ) -> Option<Box<str>> {
     let name = text(&keys.take(key)?.node, errors)?;
-    too_many("bytes", name.value.len(), SOURCE_NAME_BYTES_MAX, name.span, errors);
+    report_if_too_many("bytes", name.value.len(), SOURCE_NAME_BYTES_MAX, name.span, errors);
 
     let is_odd = |char: char| char.is_control() || separators.contains(char);
     if name.value.is_empty() || name.value.contains(is_odd) || name.value.trim() != name.value {

@@ -7,7 +7,7 @@ use crate::range::NumberRange;
 
 use super::code::ErrorCode;
 use super::error::Errors;
-use super::keys::{Hints, Keys, integer, text, too_many};
+use super::keys::{Hints, Keys, integer, report_if_too_many, text};
 use super::tree::{Text, TomlNode, TomlTable, TomlValue};
 
 const HELP: &str = "write a text, `{ regex = 'a|b' }`, or a range such as `{ min = 1, max = 100 }`";
@@ -76,13 +76,14 @@ fn of_table(node: &TomlNode, table: &TomlTable, errors: &mut Errors) -> Option<C
     keys.finish(errors);
 
     if let Some(regex) = regex {
-        too_many("bytes", regex.value.len(), REGEX_BYTES_MAX, regex.span, errors);
+        report_if_too_many("bytes", regex.value.len(), REGEX_BYTES_MAX, regex.span, errors);
     }
     if errors.len() > errors_before {
         return None;
     }
 
-    let (written, form) = match (regex, min.or(max)) {
+    let any_bound = min.or(max);
+    let (written, form) = match (regex, any_bound) {
         (Some(regex), None) => {
             (format!("{{ regex = '{}' }}", regex.value), ComparisonForm::Regex(regex.clone()))
         }

@@ -4,7 +4,7 @@ use crate::maxima::LIST_ENTRIES_MAX;
 
 use super::document::EnvoyText;
 use super::error::Errors;
-use super::keys::{Keys, choice, entries_or, table_or, texts, too_many};
+use super::keys::{Keys, choice, entries_or, report_if_too_many, table_or, texts};
 use super::tree::TomlEntry;
 use super::words::{CountedDescriptors, DescriptorKeys};
 
@@ -28,7 +28,7 @@ pub(super) fn envoy(entry: &TomlEntry, errors: &mut Errors) -> EnvoyText {
         let help = "name the limit that replaces, as in `envoy.replaces.vip = [\"usual\"]`";
         for entry in entries_or(&entry.node, help, errors) {
             let names = texts(&entry.node, errors);
-            too_many("entries", names.len(), LIST_ENTRIES_MAX, entry.key.span, errors);
+            report_if_too_many("entries", names.len(), LIST_ENTRIES_MAX, entry.key.span, errors);
             envoy.replaces.push((entry.key.clone(), names.into_iter().cloned().collect()));
         }
     }

@@ -75,7 +75,7 @@ pub(super) fn unknown(what: &str, text: &Text, known: &[&str], errors: &mut Erro
 }
 
 /// Reports a count that is above its maximum, and returns whether it is.
-pub(crate) fn too_many(
+pub(crate) fn report_if_too_many(
     what: &str,
     found: usize,
     max: usize,
@@ -251,7 +251,7 @@ pub(super) fn read_duration(node: &TomlNode, errors: &mut Errors) -> Option<Nano
     }
 
     let text = text(node, errors)?;
-    match amount::read_duration(&text.value) {
+    match amount::parse_duration(&text.value) {
         Ok(duration) => Some(duration),
         Err(error) => {
             push_value_error(text, error, errors);

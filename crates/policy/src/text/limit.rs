@@ -14,8 +14,8 @@ use super::code::ErrorCode;
 use super::document::{LimitText, MatchText};
 use super::error::{Errors, Span};
 use super::keys::{
-    Keys, check_name, choice, expected_with_help, integer, push_value_error, read_duration, status,
-    table_or, text, texts, too_many,
+    Keys, check_name, choice, expected_with_help, integer, push_value_error, read_duration,
+    report_if_too_many, status, table_or, text, texts,
 };
 use super::limit_hints::LIMIT_HINTS;
 use super::matching::matches;
@@ -601,7 +601,7 @@ fn percent(node: &TomlNode, errors: &mut Errors) -> Option<u8> {
 fn per(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
     let mut names: Vec<Text> = Vec::new();
     let list = texts(node, errors);
-    too_many("attributes", list.len(), KEY_ATTRIBUTES_MAX, node.span, errors);
+    report_if_too_many("attributes", list.len(), KEY_ATTRIBUTES_MAX, node.span, errors);
     for text in list.into_iter().take(KEY_ATTRIBUTES_MAX) {
         let name = text.value.as_str();
         if names.iter().any(|known| known.value == name) {

@@ -3,7 +3,8 @@
 use super::keys::Hints;
 use super::scale;
 
-/// What people write who know other rate limiters.
+/// Keys that people know from other rate limiters. Each entry has such keys with spaces between
+/// them, and the help that the error for any of them gets.
 pub(super) const LIMIT_HINTS: Hints = Hints {
     words: &[
         (

@@ -1,4 +1,7 @@
 //! Reads which requests a limit or a rule is for.
+//!
+//! An entry is a class (`"write"`), a route (`"POST /orders"`), or a condition whose keys must all
+//! match (`{ tier = "free", method = "POST" }`). In a list, one matching entry is enough.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +11,7 @@ use super::code::ErrorCode;
 use super::comparison::{Comparison, comparison};
 use super::document::{MatchText, RouteText};
 use super::error::Errors;
-use super::keys::{check_name, expected_with_help, list_help, text, too_many, unknown};
+use super::keys::{check_name, expected_with_help, list_help, report_if_too_many, text, unknown};
 use super::route::Route;
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
 use super::words::DescriptorKeys;
@@ -22,19 +25,19 @@ pub(crate) const NOT_ATTRIBUTES: [&str; 6] =
 /// Reads `on`, `except`, `when` or `unless`: one match, or a list of them.
 pub(super) fn matches(
     node: &TomlNode,
-    form: DescriptorKeys,
+    envoy_keys: DescriptorKeys,
     errors: &mut Errors,
 ) -> Vec<MatchText> {
     let nodes = node.as_list();
     if nodes.is_empty() {
         errors.push(ErrorCode::Empty, node.span, "an empty list matches nothing");
     }
-    too_many("entries", nodes.len(), LIST_ENTRIES_MAX, node.span, errors);
+    report_if_too_many("entries", nodes.len(), LIST_ENTRIES_MAX, node.span, errors);
 
     let mut found = Vec::new();
     for node in nodes.iter().take(LIST_ENTRIES_MAX) {
         if let TomlValue::Table(table) = &node.value {
-            found.push(condition(node, table, form, errors));
+            found.push(condition(node, table, envoy_keys, errors));
             continue;
         }
         let Some(text) = text(node, errors) else { continue };
@@ -45,7 +48,7 @@ pub(super) fn matches(
         }
     }
 
-    if form == DescriptorKeys::Special {
+    if envoy_keys == DescriptorKeys::Special {
         check_lookalikes(&found, errors);
     }
     found
@@ -70,7 +73,7 @@ fn check_lookalikes(matches: &[MatchText], errors: &mut Errors) {
     let siblings: BTreeSet<&str> = without_methods.collect();
     for (key, value) in &values {
         let has_own_check = matches!(*key, "class" | "route" | "tier" | "limit")
-            || *key == "status" && warnings::is_range(&value.value);
+            || (*key == "status" && warnings::is_range(&value.value));
         if !has_own_check {
             lookalikes::check_value(key, value, &siblings, errors);
         }
@@ -106,13 +109,13 @@ pub(crate) fn route(text: &Text, errors: &mut Errors) -> Option<RouteText> {
 fn condition(
     node: &TomlNode,
     table: &TomlTable,
-    form: DescriptorKeys,
+    envoy_keys: DescriptorKeys,
     errors: &mut Errors,
 ) -> MatchText {
     if table.entries.is_empty() {
         errors.push(ErrorCode::Empty, node.span, "a condition needs at least one key");
     }
-    too_many("conditions", table.entries.len(), LIST_ENTRIES_MAX, node.span, errors);
+    report_if_too_many("conditions", table.entries.len(), LIST_ENTRIES_MAX, node.span, errors);
 
     let mut all = Vec::new();
     for entry in table.entries.iter().take(LIST_ENTRIES_MAX) {
@@ -123,17 +126,21 @@ fn condition(
         }
 
         if let TomlValue::Boolean(has) = entry.node.value {
-            check_absence(entry, has, form, errors);
+            check_absence(entry, has, envoy_keys, errors);
             all.push((entry.key.clone(), Vec::new()));
             continue;
         }
-        all.push((entry.key.clone(), alternatives(entry, form, errors)));
+        all.push((entry.key.clone(), alternatives(entry, envoy_keys, errors)));
     }
     MatchText::All(all)
 }
 
 /// Reads the values that one key of a condition may have.
-fn alternatives(entry: &TomlEntry, form: DescriptorKeys, errors: &mut Errors) -> Vec<Comparison> {
+fn alternatives(
+    entry: &TomlEntry,
+    envoy_keys: DescriptorKeys,
+    errors: &mut Errors,
+) -> Vec<Comparison> {
     let name = entry.key.value.as_str();
     let nodes = entry.node.as_list();
     let values: Vec<_> = nodes.iter().filter_map(|node| comparison(name, node, errors)).collect();
@@ -141,10 +148,10 @@ fn alternatives(entry: &TomlEntry, form: DescriptorKeys, errors: &mut Errors) ->
         let message = "a condition without a value matches nothing";
         errors.push(ErrorCode::Missing, entry.key.span, message);
     }
-    too_many("values", values.len(), LIST_ENTRIES_MAX, entry.key.span, errors);
+    report_if_too_many("values", values.len(), LIST_ENTRIES_MAX, entry.key.span, errors);
 
     // A plain key may have any name, and any text as its value.
-    if form == DescriptorKeys::Special {
+    if envoy_keys == DescriptorKeys::Special {
         if !matches!(name, "class" | "route" | "tier") {
             for value in values.iter().filter_map(Comparison::plain) {
                 attribute_value::report(name, value, errors);
@@ -156,7 +163,7 @@ fn alternatives(entry: &TomlEntry, form: DescriptorKeys, errors: &mut Errors) ->
 }
 
 /// Checks `NAME = false`, which fits requests that lack the attribute.
-fn check_absence(entry: &TomlEntry, has: bool, form: DescriptorKeys, errors: &mut Errors) {
+fn check_absence(entry: &TomlEntry, has: bool, envoy_keys: DescriptorKeys, errors: &mut Errors) {
     let name = entry.key.value.as_str();
     if matches!(name, "class" | "route" | "method" | "path" | "limit") {
         let message = format!("`{name}` is not an attribute that a request may have or lack");
@@ -165,7 +172,7 @@ fn check_absence(entry: &TomlEntry, has: bool, form: DescriptorKeys, errors: &mu
     } else if has {
         let help = "`\"*\"` fits any value, `\"true\"` that text, and `false` requests without it";
         expected_with_help(&entry.node, "a string or `false`", help, errors);
-    } else if form == DescriptorKeys::Special {
+    } else if envoy_keys == DescriptorKeys::Special {
         warnings::check_condition(&entry.key, &[], errors);
     }
 }

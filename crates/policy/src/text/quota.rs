@@ -445,7 +445,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    use crate::text::amount::read_duration;
+    use crate::text::amount::parse_duration;
 
     fn context(kind: Kind, measure: Measure) -> QuotaContext {
         let (lease, block) = (Nanos::from_secs(60), Nanos::ZERO);
@@ -686,7 +686,7 @@ mod tests {
         fn no_text_panics_and_errors_have_their_location_in_it(text in "[0-9a-zMB/., _éµ]{0,24}|([0-9,_.]{1,6}|/|per| |min|burst|hours|MB|,){0,9}") {
             for measure in [Measure::Count, Measure::Bytes, Measure::Seconds, Measure::Millis] {
                 let results = KINDS.map(|kind| context(kind, measure).read(&text).err());
-                for error in results.into_iter().flatten().chain(read_duration(&text).err()) {
+                for error in results.into_iter().flatten().chain(parse_duration(&text).err()) {
                     prop_assert!(text.get(error.at.clone()).is_some(), "{:?}", error);
                 }
             }

@@ -1,4 +1,8 @@
-//! Reads `headers`, and texts and bodies by what denied.
+//! Reads how an API replies: its `headers`, and the texts and bodies that depend on which limit or
+//! rule has denied a request.
+//!
+//! A [`Preset`] is a ready set of headers, and `from` says which limit they show. A preset that
+//! shows several limits has a role for each, as in `from = { requests = "rpm", tokens = "tpm" }`.
 
 use crate::maxima::{HEADERS_MAX, LIST_ENTRIES_MAX, NAME_BYTES_MAX};
 
@@ -6,7 +10,7 @@ use super::code::ErrorCode;
 use super::document::{FromText, HeaderText, HeadersText, TextsByDenial};
 use super::error::Errors;
 use super::field::Field;
-use super::keys::{Hints, Keys, entries, table_or, text, texts, too_many, unknown};
+use super::keys::{Hints, Keys, entries, report_if_too_many, table_or, text, texts, unknown};
 use super::presets::{self, Preset};
 use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
 use super::words::Pick;
@@ -128,7 +132,7 @@ fn names(node: &TomlNode, errors: &mut Errors) -> Vec<Text> {
         errors.push(ErrorCode::Empty, node.span, NO_LIMIT);
     }
     let list = texts(node, errors);
-    too_many("entries", list.len(), LIST_ENTRIES_MAX, node.span, errors);
+    report_if_too_many("entries", list.len(), LIST_ENTRIES_MAX, node.span, errors);
     list.into_iter().take(LIST_ENTRIES_MAX).cloned().collect()
 }
 
@@ -137,7 +141,7 @@ pub(super) fn keyed(node: &TomlNode, errors: &mut Errors) -> TextsByDenial {
     let TomlValue::Table(table) = &node.value else {
         return text(node, errors).map(|text| (None, text.clone())).into_iter().collect();
     };
-    too_many("entries", table.entries.len(), LIST_ENTRIES_MAX, node.span, errors);
+    report_if_too_many("entries", table.entries.len(), LIST_ENTRIES_MAX, node.span, errors);
 
     let mut found = TextsByDenial::new();
     // `"plan.hour" = …` has one key, and `plan.hour = …` two. They mean the same.
@@ -161,7 +165,7 @@ fn single_headers(entry: Option<&TomlEntry>, errors: &mut Errors) -> Vec<HeaderT
     let Some(entry) = entry else { return Vec::new() };
     let mut headers: Vec<HeaderText> = Vec::new();
     let list = entries(&entry.node, errors);
-    too_many("headers", list.len(), HEADERS_MAX, entry.key.span, errors);
+    report_if_too_many("headers", list.len(), HEADERS_MAX, entry.key.span, errors);
 
     for entry in list.iter().take(HEADERS_MAX) {
         let name = entry.key.value.as_str();

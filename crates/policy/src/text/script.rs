@@ -11,8 +11,8 @@ use super::document::{
 };
 use super::error::Errors;
 use super::keys::{
-    Hints, Keys, entries, expected_with_help, integer, read_duration, table, table_or, text,
-    too_many,
+    Hints, Keys, entries, expected_with_help, integer, read_duration, report_if_too_many, table,
+    table_or, text,
 };
 use super::tree::{Text, TomlEntry, TomlNode, TomlValue};
 
@@ -98,7 +98,7 @@ fn identities(node: &TomlNode, errors: &mut Errors) -> Vec<IdentityText> {
         errors.push(ErrorCode::Type, node.span, "`identities` is a list of tables");
         return Vec::new();
     };
-    too_many("identities", nodes.len(), LIST_ENTRIES_MAX, node.span, errors);
+    report_if_too_many("identities", nodes.len(), LIST_ENTRIES_MAX, node.span, errors);
     nodes.iter().take(LIST_ENTRIES_MAX).filter_map(|node| identity(node, errors)).collect()
 }
 
@@ -245,7 +245,7 @@ fn expected_headers(keys: &mut Keys<'_>, errors: &mut Errors) -> Vec<(Text, Opti
 /// The entries of a table in a step, but no more than [`LIST_ENTRIES_MAX`].
 fn listed<'t>(what: &str, node: &'t TomlNode, errors: &mut Errors) -> &'t [TomlEntry] {
     let list = entries(node, errors);
-    too_many(what, list.len(), LIST_ENTRIES_MAX, node.span, errors);
+    report_if_too_many(what, list.len(), LIST_ENTRIES_MAX, node.span, errors);
     &list[..list.len().min(LIST_ENTRIES_MAX)]
 }
 

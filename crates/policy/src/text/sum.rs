@@ -10,7 +10,7 @@ use crate::maxima::{METERS_MAX, NESTED_TABLES_MAX};
 use super::code::ErrorCode;
 use super::document::{ApiText, PartText, REQUESTS};
 use super::error::Errors;
-use super::keys::{check_name, entries_or, expected, table_or, too_many};
+use super::keys::{check_name, entries_or, expected, report_if_too_many, table_or};
 use super::tables::read_value_tree;
 use super::tree::{TomlEntry, TomlNode, TomlValue};
 use super::value_tree::{OTHERS, Selector, ValueTable, ValueTree};
@@ -31,7 +31,7 @@ enum WeightError {
 /// Reads the sums of an API, and gives their parts to the limits that charge them.
 pub(super) fn read_sums(node: &TomlNode, api: &mut ApiText, errors: &mut Errors) {
     let sums = entries_or(node, HELP, errors);
-    if too_many("meters", sums.len(), METERS_MAX, node.span, errors) {
+    if report_if_too_many("meters", sums.len(), METERS_MAX, node.span, errors) {
         return;
     }
 
@@ -64,7 +64,8 @@ fn read_parts(sum: &TomlEntry, sums: &[TomlEntry], errors: &mut Errors) -> Optio
     if entries.is_empty() {
         errors.push_with_help(ErrorCode::Empty, sum.key.span, "a sum without parts", HELP);
     }
-    if too_many("parts", entries.len(), METERS_MAX - 1, sum.key.span, errors) {
+    // The sum itself is one of the meters.
+    if report_if_too_many("parts", entries.len(), METERS_MAX - 1, sum.key.span, errors) {
         return None;
     }
 
@@ -120,6 +121,7 @@ fn read_weight(node: &TomlNode, errors: &mut Errors) -> Option<Weight> {
     parsed.ok()
 }
 
+/// Reads a decimal number exactly, as billionths: `0.25` is 250,000,000.
 fn parse_weight(text: &str) -> Result<Weight, WeightError> {
     if text.starts_with('-') {
         return Err(WeightError::Range);

@@ -4,7 +4,7 @@ use crate::maxima::{LIST_ENTRIES_MAX, NESTED_TABLES_MAX};
 
 use super::code::ErrorCode;
 use super::error::{Errors, did_you_mean};
-use super::keys::{check_name, entries, too_many};
+use super::keys::{check_name, entries, report_if_too_many};
 use super::limit_hints::LIMIT_HINTS;
 use super::route::Route;
 use super::tree::{Text, TomlEntry, TomlNode, TomlTable, TomlValue};
@@ -14,11 +14,11 @@ use super::value_tree::{Selector, ValueTable, ValueTree};
 pub(super) fn read_value_tree<T>(
     node: &TomlNode,
     depth_left: usize,
-    leaf: &mut impl FnMut(&TomlNode, &mut Errors) -> Option<T>,
+    read_leaf: &mut impl FnMut(&TomlNode, &mut Errors) -> Option<T>,
     errors: &mut Errors,
 ) -> Option<ValueTree<T>> {
     let TomlValue::Table(table) = &node.value else {
-        return leaf(node, errors).map(ValueTree::Leaf);
+        return read_leaf(node, errors).map(ValueTree::Leaf);
     };
     if depth_left == 0 {
         let message = format!("tables are nested at most {NESTED_TABLES_MAX} deep");
@@ -31,11 +31,11 @@ pub(super) fn read_value_tree<T>(
         errors.push(ErrorCode::Empty, at.span, format!("the table by {} is empty", at.value));
         return None;
     }
-    too_many("entries", list.len(), LIST_ENTRIES_MAX, at.span, errors);
+    report_if_too_many("entries", list.len(), LIST_ENTRIES_MAX, at.span, errors);
 
     let mut found = Vec::new();
     for entry in list.iter().take(LIST_ENTRIES_MAX) {
-        if let Some(tree) = read_value_tree(&entry.node, depth_left - 1, leaf, errors) {
+        if let Some(tree) = read_value_tree(&entry.node, depth_left - 1, read_leaf, errors) {
             found.push((entry.key.clone(), tree));
         }
     }
@@ -50,8 +50,8 @@ const SELECTORS: [&str; 5] = ["tier", "class", "route", "attr", "range"];
 
 fn unknown_selector(key: &Text, errors: &mut Errors) {
     let name = &key.value;
-    let foreign = || LIMIT_HINTS.help(name).map(str::to_owned);
-    let help = did_you_mean(name, SELECTORS).or_else(foreign).unwrap_or_else(|| {
+    let hint = || LIMIT_HINTS.help(name).map(str::to_owned);
+    let help = did_you_mean(name, SELECTORS).or_else(hint).unwrap_or_else(|| {
         let example = if Route::is_meant(name) {
             format!("route.\"{name}\"")
         } else {

@@ -1,4 +1,7 @@
 //! Values that depend on the request, as a policy writes them: tables within tables.
+//!
+//! `fixed = "5/min"` is a single leaf. `fixed.tier = { free = "5/min", pro = "60/min" }` is a table
+//! by tier with two leaves. Either leaf could be a table again, by route for example.
 
 use super::tree::Text;
 
@@ -38,11 +41,13 @@ impl<T> ValueTree<T> {
     /// All values, in the order of the text.
     pub(crate) fn leaves(&self) -> Vec<&T> {
         let mut found = Vec::new();
-        let mut open = vec![self];
-        while let Some(tree) = open.pop() {
+        let mut unvisited = vec![self];
+        while let Some(tree) = unvisited.pop() {
             match tree {
                 Self::Leaf(value) => found.push(value),
-                Self::Table(branch) => open.extend(branch.entries.iter().rev().map(|(_, t)| t)),
+                Self::Table(branch) => {
+                    unvisited.extend(branch.entries.iter().rev().map(|(_, t)| t))
+                }
             }
         }
         found
@@ -51,11 +56,11 @@ impl<T> ValueTree<T> {
     /// All tables, the outer ones first.
     pub(crate) fn branches(&self) -> Vec<&ValueTable<T>> {
         let mut found = Vec::new();
-        let mut open = vec![self];
-        while let Some(tree) = open.pop() {
+        let mut unvisited = vec![self];
+        while let Some(tree) = unvisited.pop() {
             if let Self::Table(branch) = tree {
                 found.push(branch);
-                open.extend(branch.entries.iter().rev().map(|(_, tree)| tree));
+                unvisited.extend(branch.entries.iter().rev().map(|(_, tree)| tree));
             }
         }
         found

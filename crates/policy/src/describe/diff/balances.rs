@@ -1,4 +1,7 @@
 //! Says what a new policy does to prepaid balances, which `was` can carry to another name.
+//!
+//! If `credits` is renamed to `wallet` with `was = "credits"`, then `wallet` is the *heir* of its
+//! balances. Without `was`, no limit can reach them: they are *orphaned*.
 
 use crate::compiled::Policy;
 use crate::describe::entry::PageSection;
@@ -19,10 +22,10 @@ pub(super) fn annotate(old: &Policy, new: &Policy, changes: &mut [Change]) {
             if change.api != api.api() || change.what != PageSection::Limit.name() {
                 continue;
             }
-            let is_own = *change.name == *limit.name;
+            let has_old_name = *change.name == *limit.name;
             match heir {
-                None if is_own => change.details.push(ORPHANED.to_owned()),
-                Some(heir) if is_own || *change.name == *heir.name => {
+                None if has_old_name => change.details.push(ORPHANED.to_owned()),
+                Some(heir) if has_old_name || *change.name == *heir.name => {
                     change.counters = Some(CounterEffect::Kept);
                 }
                 _ => {}

@@ -1,4 +1,8 @@
 //! Adds up what the requests of one API show. To examine a request allocates nothing.
+//!
+//! Suppose that a limit has `per = ["user"]`, but the gateway sends `user_id`. For each limit and
+//! rule, [`Evidence`] remembers the nearest [`Fit`] of any request: here, that the key lacks
+//! `user`. A value is *real* unless it is a [stand-in](is_stand_in), such as `${user}`.
 
 use core::mem::take;
 use core::net::IpAddr;
@@ -20,6 +24,9 @@ use super::stand_in::{is_probe, is_stand_in};
 
 /// The slots of the method and the path.
 pub(super) const ROUTE_SLOTS: usize = 2;
+
+/// The set of these two slots, which come first.
+const METHOD_AND_PATH: AttributeSet = (1 << ROUTE_SLOTS) - 1;
 
 /// A rule, or a limit with all its windows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +65,7 @@ pub struct Evidence {
     pub(super) paths: CommonStart,
     pub(super) clients: SeenClients,
     has_costs: bool,
-    open: OpenSample,
+    current: CurrentSample,
 }
 
 #[derive(Clone, Default)]
@@ -72,13 +79,13 @@ pub(super) struct SeenGuard {
     pub(super) applied: u64,
     /// The requests that it has skipped for a missing attribute.
     pub(super) skipped: u64,
-    /// The nearest fit of the parts of the open sample.
-    open: Fit,
+    /// The nearest fit of the parts of the current sample.
+    in_sample: Fit,
 }
 
 /// What the parts of a sample have shown so far.
 #[derive(Clone, Copy, Default)]
-struct OpenSample {
+struct CurrentSample {
     /// The attributes that a limit or a rule has looked at.
     read: AttributeSet,
     /// The attributes that had a real value.
@@ -98,7 +105,7 @@ impl Evidence {
         }
         for (index, limit) in api.limits.iter().enumerate() {
             if limit.mode != Mode::Off && !limit.chain.is_fallback {
-                guards[place_of(api, limit)].guard.get_or_insert(Guard::Limit(index));
+                guards[guard_index(api, limit)].guard.get_or_insert(Guard::Limit(index));
             }
         }
 
@@ -150,13 +157,13 @@ impl Evidence {
         let request = Examined { handle, facts, context, occasion, bits, real, rule };
 
         let read = self.note_fits(&request, part.limits);
-        self.open.real |= real;
+        self.current.real |= real;
         if is_probe(facts.path) {
             return;
         }
-        self.open.read |= read;
+        self.current.read |= read;
         if !facts.method.is_empty() && occasion == Occasion::Check {
-            self.open.read |= (1 << ROUTE_SLOTS) - 1;
+            self.current.read |= METHOD_AND_PATH;
             self.methods.note(facts.method);
             self.paths.note(facts.path);
         }
@@ -165,7 +172,8 @@ impl Evidence {
         self.has_costs |= cost.is_some_and(|cost| *cost != 1);
     }
 
-    /// Ends a sample, and tells `on_skip` what has skipped it for a missing attribute.
+    /// Ends a sample. The weight of a check is added to [`checks`](Self::checks). `on_skip` is
+    /// called with each limit or rule that has skipped the sample for a missing attribute.
     pub fn conclude(&mut self, sample: &Sample<'_>, on_skip: &mut dyn FnMut(Guard)) {
         let Sample { occasion, weight, now, role_of } = *sample;
         self.is_partial |= weight > 1;
@@ -175,7 +183,7 @@ impl Evidence {
 
         for seen in &mut self.guards {
             let Some(guard) = seen.guard else { continue };
-            let fit = take(&mut seen.open);
+            let fit = take(&mut seen.in_sample);
             seen.nearest = seen.nearest.max(fit);
             if fit == Fit::Applies {
                 seen.applied += weight;
@@ -185,7 +193,7 @@ impl Evidence {
             }
         }
 
-        let OpenSample { read, real, client } = take(&mut self.open);
+        let CurrentSample { read, real, client } = take(&mut self.current);
         for (slot, attribute) in self.attributes.iter_mut().enumerate() {
             if real & (1 << slot) != 0 {
                 attribute.absence.note_good(now);
@@ -198,6 +206,7 @@ impl Evidence {
         self.clients.has_address = true;
         match role_of(address) {
             AddressRole::Client => self.clients.note_client(address, now),
+            // A proxy's address does no harm if no limit or rule has read it.
             _ if read & bit == 0 => {}
             role => {
                 self.clients.revise(role_of);
@@ -213,15 +222,16 @@ impl Evidence {
 
     /// Notes that a limit has counted a request, which may not have been examined.
     pub fn confirm_limit(&mut self, api: &Handle, limit: &Limit) {
-        self.guards[place_of(api, limit)].nearest = Fit::Applies;
+        self.guards[guard_index(api, limit)].nearest = Fit::Applies;
     }
 
     /// Whether a limit has matched requests, and only lacks an amount or a report.
     pub fn awaits_units(&self, api: &Handle, limit: &Limit) -> bool {
-        matches!(self.guards[place_of(api, limit)].nearest, Fit::NoReport | Fit::NoAmount)
+        matches!(self.guards[guard_index(api, limit)].nearest, Fit::NoReport | Fit::NoAmount)
     }
 
-    /// For each slot of a handle, the set with only its attribute.
+    /// Translates the slots of a handle to those of the API. If `user` has slot 0 in a class and
+    /// slot 3 in the API, entry 0 is `1 << 3`.
     fn bits_of(&self, handle: &Handle) -> [AttributeSet; SLOTS_MAX] {
         let mut bits = [0; SLOTS_MAX];
         for (bit, slot) in bits.iter_mut().zip(&handle.slots) {
@@ -255,7 +265,7 @@ impl Evidence {
             real |= bit;
             seen.note_value(value);
             if &*seen.name == "ip" {
-                self.open.client = parse_address(value).map(|address| (address, *bit));
+                self.current.client = parse_address(value).map(|address| (address, *bit));
             }
         }
         real
@@ -268,14 +278,14 @@ impl Evidence {
         if occasion == Occasion::Check {
             for (index, seen) in self.guards[..handle.rules.scopes.len()].iter_mut().enumerate() {
                 let mut reads = Reads::default();
-                seen.open = seen.open.max(request.fit_of_rule(index, &mut reads));
+                seen.in_sample = seen.in_sample.max(request.fit_of_rule(index, &mut reads));
                 seen.reads.add(reads);
                 read |= reads.all;
             }
         }
 
         for (index, limit) in (0..).zip(&handle.limits) {
-            let Some(seen) = self.guards.get_mut(place_of(handle, limit)) else { continue };
+            let Some(seen) = self.guards.get_mut(guard_index(handle, limit)) else { continue };
             let ignores_occasion = occasion == Occasion::Report && !limit.charging.counts_reports();
             if seen.guard.is_none() || ignores_occasion {
                 continue;
@@ -288,7 +298,7 @@ impl Evidence {
                 (Some(_), Some(rule)) => Fit::Ruled(rule),
                 (Some(_), None) => request.fit_of_chosen(limit, &mut reads),
             };
-            seen.open = seen.open.max(fit);
+            seen.in_sample = seen.in_sample.max(fit);
             if reads.all != 0 && limit.mode_for(request.facts, request.context) != Mode::Off {
                 seen.reads.add(reads);
                 read |= reads.all;
@@ -299,7 +309,7 @@ impl Evidence {
 }
 
 /// The index of a limit among the guards. It is the same for all handles of an API.
-fn place_of(handle: &Handle, limit: &Limit) -> usize {
+fn guard_index(handle: &Handle, limit: &Limit) -> usize {
     handle.rules.len() + usize::from(limit.number)
 }
 

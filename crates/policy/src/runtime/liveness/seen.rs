@@ -40,6 +40,7 @@ pub(super) struct SeenAttribute {
     /// The first stand-in since the last real value.
     pub(super) stand_in: Option<Excerpt>,
     pub(super) values: u64,
+    /// Whether at least two different values have come.
     pub(super) varies: bool,
     /// Whether one of the first values has come again.
     repeats: bool,
@@ -54,7 +55,7 @@ pub(super) struct Excerpt {
     length: usize,
 }
 
-/// What all values so far begin with.
+/// What all values so far begin with: `/v1/` after `/v1/orders` and `/v1/users`.
 #[derive(Clone, Default)]
 pub(super) struct CommonStart {
     pub(super) start: Option<Excerpt>,
@@ -144,15 +145,16 @@ impl SeenClients {
             IpAddr::V4(address) => address.is_private() || address.is_loopback(),
             IpAddr::V6(address) => address.is_unique_local() || address.is_loopback(),
         });
-        self.first_clients[0].filter(|_| are_private && self.first_clients[ZONES_MAX].is_none())
+        let are_few = self.first_clients[ZONES_MAX].is_none();
+        self.first_clients[0].filter(|_| are_private && are_few)
     }
 
     /// Starts anew if all clients so far have turned out to be proxies.
     pub(super) fn revise(&mut self, role_of: &dyn Fn(IpAddr) -> AddressRole) {
         let mut clients = self.first_clients.iter().flatten();
-        if let [Some(_), .., None] = self.first_clients
-            && clients.all(|client| role_of(*client) != AddressRole::Client)
-        {
+        // A list that has no room left may have missed a real client.
+        let knows_all_clients = matches!(self.first_clients, [Some(_), .., None]);
+        if knows_all_clients && clients.all(|client| role_of(*client) != AddressRole::Client) {
             *self = Self { has_address: true, ..Self::default() };
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::runtime::identities::is_placeholder;
 
-/// No longer value is taken for a stand-in.
+/// A value with more bytes than this always counts as real.
 pub(super) const STAND_IN_BYTES_MAX: usize = 64;
 
 /// How the variables of gateways and of templates begin and end.
@@ -27,7 +27,8 @@ pub(super) fn is_stand_in(value: &[u8]) -> bool {
         || (text.starts_with(['$', '{', '%', '<']) && is_variable(text))
 }
 
-/// Digits and quotes speak for a key, a UUID or JSON.
+/// Whether a text looks like an unexpanded variable, such as `${user}` or `$http_user`. A text with
+/// digits or quotes does not: it is more likely a key, a UUID or JSON.
 fn is_variable(text: &str) -> bool {
     let in_brackets =
         BRACKETS.iter().find_map(|[open, close]| text.strip_prefix(open)?.strip_suffix(close));

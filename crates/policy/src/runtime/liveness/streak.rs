@@ -1,4 +1,9 @@
 //! Decides when bad requests in a row are evidence of a mistake. Times are seconds.
+//!
+//! The caller says what is bad, such as a request without the attribute `user`. If no request has
+//! ever been good, 50 bad ones are evidence after 10 seconds, and so are 20 that span 40 seconds.
+//! After good requests it takes more: these must have been the usual case, and bad ones must have
+//! come for 60 seconds, at half their rate or more.
 
 /// A streak is evidence with this many requests, once it is this old.
 pub(super) const REQUESTS_MIN: u64 = 50;
@@ -56,9 +61,9 @@ impl Streak {
 
     /// Whether it is evidence, or would be without a few good requests, such as an operator's own.
     pub(super) fn is_suspect(&self, now: u64) -> bool {
-        let alone = Self { bad: self.bad, ..Self::default() };
+        let without_good = Self { bad: self.bad, ..Self::default() };
         let good_were_trials = self.good.requests <= TRIALS_MAX;
-        self.is_evidence(now) || (good_were_trials && alone.is_evidence(now))
+        self.is_evidence(now) || (good_were_trials && without_good.is_evidence(now))
     }
 
     pub(super) fn is_evidence(&self, now: u64) -> bool {
@@ -74,7 +79,7 @@ impl Streak {
 
         let was_usual = good.requests >= REQUESTS_MIN.max(scattered.saturating_mul(USUAL_RATIO));
         // At night the good requests end too, but no bad ones take their place.
-        let has_replaced_them = bad.hourly() >= good.hourly() / 2;
+        let has_replaced_them = bad.requests_per_hour() >= good.requests_per_hour() / 2;
         let is_long = bad.requests >= REQUESTS_MIN && bad.seconds() >= AGAIN_SECONDS_MIN;
         was_usual && has_replaced_them && is_long
     }
@@ -93,7 +98,7 @@ impl Stretch {
         self.last_at.saturating_sub(self.first_at)
     }
 
-    fn hourly(self) -> u64 {
+    fn requests_per_hour(self) -> u64 {
         self.requests.saturating_mul(3600) / (self.seconds() + 1)
     }
 }
