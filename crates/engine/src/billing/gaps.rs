@@ -2,7 +2,9 @@
 //!
 //! A node is *away* while it may owe the log for answers that it gave out of contact.
 //!
-//! See also [series], [customers] and [flushes].
+//! For example, a single node crashes, and starts at 10:05 from a state of 10:00. Each [series]
+//! gets a [`Gap`] for those five minutes, which concerns all of its [customers]. Lost [flushes]
+//! leave such gaps too. If the customer is known, only that total gets the gap.
 //!
 //! [totals]: crate::totals::Total
 //! [notes]: crate::totals::Note

@@ -5,6 +5,10 @@
 //! that it would have sent. While it runs with arrears, it stores only the [gaps] that its crash
 //! would leave.
 //!
+//! For example, a node has admitted 30 units of a monthly quota while it was cut off. Back in
+//! contact, [`Local::pay`] makes a late charge of 30. The caller sends that to the log, and gives
+//! the outcome to [`Local::note_paid`].
+//!
 //! [corrections]: crate::local::Correction
 //! [notes]: crate::totals::Note
 //! [gaps]: crate::totals::Gap
@@ -53,7 +57,7 @@ impl Instalment {
 
 impl Local {
     /// Takes some arrears, to send them to the log. The caller returns them with
-    /// [`Local::note_paid`]. Charges stay unless `may_charge`.
+    /// [`Local::note_paid`]. Late charges are taken only if `may_charge`.
     ///
     /// The log refuses a charge that does not know the window at `now`. `window_of` finds that for
     /// a limit, unless it depends on the request.
@@ -104,7 +108,7 @@ impl Local {
         let mut notes = Vec::new();
         self.mark_returned_limits(totals);
         self.unreported.take_gaps(totals, &mut notes);
-        // A name needs the total that its charge makes.
+        // Names go last, because a customer can be named only after a charge has created it.
         if self.corrections.is_empty() && self.awaited == 0 {
             self.unreported.take_last_notes(&mut notes);
         }
@@ -210,7 +214,8 @@ impl Local {
                 correction.push_to(&mut group, totals);
             }
 
-            // No correction is a refund with an id, so that can stand for an in-doubt request.
+            // An in-doubt request is stored as a refund of 0 units with its id. `resume` can tell
+            // it from the refund of a correction, which never has an id.
             for _ in 0..GROUP_PARTS_MAX {
                 let Some(InDoubtRequest { id, charges, at, second }) = self.in_doubt.pop() else {
                     break;

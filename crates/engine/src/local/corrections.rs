@@ -1,5 +1,9 @@
 //! The commands that a node still owes the log for its [local answers].
 //!
+//! For example, a node that is cut off allows 100 checks of one unit on a daily quota. If they have
+//! no ids, they wait here as one [`Correction::Charge`] of 100. If it denies a check that the log
+//! turns out to have charged, it owes a [`Correction::Refund`].
+//!
 //! [local answers]: crate::local
 
 use alloc::collections::{BTreeMap, VecDeque};
@@ -272,7 +276,7 @@ impl Corrections {
             return self.add_to_sums(admission, unreported);
         }
 
-        match self.enter(correction, unreported) {
+        match self.count_in(correction, unreported) {
             Some(charge @ Correction::Charge(..)) => self.with_id.push_back(charge),
             Some(other) => self.others.push_back(other),
             None => {}
@@ -285,7 +289,7 @@ impl Corrections {
             if let Some(known) = self.remove(&id).and_then(Correction::into_admission) {
                 sum = added(known, sum, unreported);
             }
-            if let Some(correction) = self.enter(Correction::Charge(sum, None), unreported) {
+            if let Some(correction) = self.count_in(Correction::Charge(sum, None), unreported) {
                 self.sums.insert(id, correction);
             }
         }
@@ -293,7 +297,11 @@ impl Corrections {
 
     /// Counts a correction that is about to be stored. `None`: there is no memory for it, and it
     /// was given up.
-    fn enter(&mut self, correction: Correction, unreported: &mut Unreported) -> Option<Correction> {
+    fn count_in(
+        &mut self,
+        correction: Correction,
+        unreported: &mut Unreported,
+    ) -> Option<Correction> {
         if self.bytes + correction.bytes() > self.bytes_max {
             correction.give_up(Uncharged::Dropped, unreported);
             return None;
@@ -303,15 +311,15 @@ impl Corrections {
         Some(correction)
     }
 
-    /// The reverse of [`Corrections::enter`], for a correction that is no longer stored.
-    fn leave(&mut self, correction: Correction) -> Correction {
+    /// The reverse of [`Corrections::count_in`], for a correction that is no longer stored.
+    fn count_out(&mut self, correction: Correction) -> Correction {
         self.bytes -= correction.bytes();
         self.units -= correction.owed_units();
         correction
     }
 
     fn remove(&mut self, id: &SumId) -> Option<Correction> {
-        self.sums.remove(id).map(|sum| self.leave(sum))
+        self.sums.remove(id).map(|sum| self.count_out(sum))
     }
 
     /// Forgets what is owed on the counter of a charge, in its running window.
@@ -342,7 +350,7 @@ impl Corrections {
             let Some(next) = next else { break };
 
             parts += 1 + next.charges().len();
-            taken.push(self.leave(next));
+            taken.push(self.count_out(next));
         }
         taken
     }

@@ -4,7 +4,9 @@
 //! form, and `fill_narrow(0, now)` is the fill of an unused counter. A counter is *early* if it was
 //! charged before the node had applied a new log entry.
 //!
-//! See also [fresh counters].
+//! For example, the table has 60 used of 100, and this node has admitted 30 by itself. The private
+//! counter stores only the 30, and reads as 90. Like all [fresh counters], it can be freed once
+//! none of its units count any more.
 //!
 //! [private counter]: crate::local
 //! [fill]: crate::kinds::Fill
@@ -59,7 +61,7 @@ impl PrivateCounter {
 
     /// An estimate of the memory that it takes in a map whose nodes are half full.
     pub(super) fn bytes(&self) -> u64 {
-        let ring_bytes = if self.ring.is_some() { 8 * RING_WORDS } else { 0 };
+        let ring_bytes = if self.ring.is_some() { size_of::<u64>() * RING_WORDS } else { 0 };
         (2 * (size_of::<Self>() + 24) + ring_bytes) as u64
     }
 
@@ -140,7 +142,8 @@ impl PrivateCounter {
         }
     }
 
-    /// Adds what lies between two fills, which both include the table's units.
+    /// Adds what lies between two fills, which both include the table's units. For example, from 90
+    /// used to 95 used it adds 5.
     pub(super) fn add(&mut self, on: ChargeOn, before: Fill, after: Fill, time: LocalTime) {
         let now = time.now;
         let used_before = before.used();

@@ -8,13 +8,14 @@
 //! | less, and the command has waited long enough | their shares are set aside, so it is denied |
 //!
 //! A command that sets a counter or gives units back always closes it and waits. Otherwise it could
-//! overtake the units that it means.
+//! overtake units that were admitted before it, but are not flushed yet.
 //!
 //! For example, three shareholders have [shares] of 100. A check that leaves 300 units goes on. One
 //! that would leave 250 closes the counter and waits for the shareholders to confirm. It is then
 //! judged again, and must leave 100 only for each shareholder that still has not confirmed.
 //!
-//! See also [write-offs].
+//! The units that a counter owes for [write-offs] are set aside too: they count as used while the
+//! command is decided.
 //!
 //! [shareholders]: crate::memory::Shareholder
 //! [shares]: crate::memory::Share

@@ -3,7 +3,8 @@
 //! For example, three shareholders have [shares] of 100 of a quota of 1,600. Each allows checks
 //! while its table shows at least 300 left, and its own [pending] units stay within 100.
 //!
-//! See also [flushes] and [marks].
+//! Pending units reach the log in [flushes]. Near the limit, the log [marks] the counter as closed,
+//! and its checks then use the log.
 //!
 //! [shareholder]: crate::memory::Shareholder
 //! [shares]: crate::memory::Share
@@ -170,12 +171,12 @@ impl Mandate {
         if fill.is_fresh() && charge.cost > 0 {
             // Flushes are never refused, so the table must have capacity for those of all
             // shareholders.
-            let allowance =
+            let new_keys_max =
                 (pinned.table().keys_max(charge.limit) / NEW_KEYS_PARTS).min(NEW_KEYS_MAX);
-            journal.add_key(if pinned.table().is_tight() { 0 } else { allowance })?;
+            journal.add_key(if pinned.table().is_tight() { 0 } else { new_keys_max })?;
             pinned
                 .table()
-                .capacity_for(charge.limit, allowance * (margins.shareholders + 1))
+                .capacity_for(charge.limit, new_keys_max * (margins.shareholders + 1))
                 .ok()?;
         }
         Some(quota.with_units(quota.aged(fill, age), pending.saturating_add(owed), now))

@@ -1,6 +1,8 @@
 //! What the [shareholders] and [write-offs] mean for each limit, in a form that all threads read.
 //!
-//! A counter owes the units of a write-off until that ends, or a [mark] says that it has paid.
+//! For example, three shareholders have a [`Share`] of 100 each, so the margin of the limit is 300.
+//! If one is lost, the margin falls to 200, and there is a write-off of 100. A counter owes the
+//! units of a write-off until that ends, or a [mark] says that it has paid.
 //!
 //! [shareholders]: crate::memory::Shareholder
 //! [write-offs]: crate::memory
@@ -110,13 +112,14 @@ impl Margins {
         let share_max = self.share_max(&charge.quota);
         let is_full = write_offs.len() == WRITE_OFFS_MAX;
         let counting = write_offs.iter().enumerate().filter(|(index, write_off)| {
-            // The first of a full list may be a sum, of shares like the next one.
+            // In a full list, the first write-off may be the sum of several. So the second one
+            // stands in for the size of its shares.
             let share = if *index == 0 && is_full { write_offs[1].units } else { write_off.units };
             share <= share_max && write_off.counts(&charge.quota, now)
         });
 
-        let paid = self.marks.end(Mark::Paid, charge.key, pinned, now)?;
-        let unpaid = counting.filter(|(_, write_off)| Some(write_off.end()) > paid);
+        let paid_through = self.marks.end(Mark::Paid, charge.key, pinned, now)?;
+        let unpaid = counting.filter(|(_, write_off)| Some(write_off.end()) > paid_through);
         Ok(unpaid.fold(0, |sum, (_, write_off)| sum.saturating_add(write_off.units)))
     }
 

@@ -1,5 +1,8 @@
-//! What a reservation was charged on each limit, and how that is corrected. Split chains and
-//! balances have holds instead, except in `legacy.rs`.
+//! What a reservation was charged on each limit, and how that is corrected. [Split
+//! chains](crate::payment) and balances have [holds](crate::holds) instead, except in `legacy.rs`.
+//!
+//! For example, a stream reserves 100 tokens, and later 50 more. It settles at 80. The refund of 70
+//! takes all 50 from the later charge, and 20 from the earlier one, as far as those still count.
 
 use alloc::vec::Vec;
 

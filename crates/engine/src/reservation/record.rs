@@ -1,4 +1,8 @@
-//! One reservation, and what each step does to its parts and holds.
+//! One reservation, and what each step does to its [parts](ReservedPart) and [holds](Hold).
+//!
+//! For example, a caller reserves 500 tokens, raises that to 800, and settles at 650. A limit per
+//! minute is a part: it is charged 500 and 300, and gets up to 150 back. A prepaid balance has a
+//! hold, which grows from 500 to 800. Only the 650 are ever booked on it.
 
 use alloc::vec::Vec;
 
@@ -169,14 +173,14 @@ impl Reservation {
         Ok(amounts)
     }
 
-    /// Raises the amounts to new totals, and charges the difference.
+    /// Raises the amounts to those that are `wanted` in all, and charges the difference.
     pub(super) fn raise<F: FnMut() -> Now>(
         &mut self,
-        totals: &[Amount],
+        wanted: &[Amount],
         payments: &mut Payments<'_>,
         stamp: &mut Stamp<F>,
     ) -> Result<ReservationState, Refusal> {
-        let mut amounts = self.amounts_with(totals)?;
+        let mut amounts = self.amounts_with(wanted)?;
         for (new, old) in amounts.iter_mut().zip(&self.amounts) {
             new.amount = new.amount.max(old.amount);
             new.at_least = new.at_least.max(old.amount);

@@ -4,7 +4,8 @@
 //! Effects are true only of the state on which they were evaluated. So each [`Record`] has a serial
 //! number, and names that of the record before it. The store refuses any other order.
 //!
-//! A *splice* replaces a range of a value's [`Items`].
+//! A *splice* replaces a range of a value's [`Items`]. For example, to append to a list of 1,000
+//! items, it replaces the empty range at 1,000 by the new item. The log carries none of the others.
 
 use alloc::vec::Vec;
 use core::ops::Range;
@@ -89,12 +90,12 @@ impl<'a> Record<'a> {
     pub fn is_valid(&self) -> bool {
         let mut bytes = self.effects;
         while !bytes.is_empty() {
-            let is_whole = match StoreEffect::decode(&mut bytes) {
+            let is_well_formed = match StoreEffect::decode(&mut bytes) {
                 Some(StoreEffect::Put { packed, .. }) => is_packed(packed),
                 Some(StoreEffect::Splice { splices, .. }) => are_splices(splices),
                 effect => effect.is_some(),
             };
-            if !is_whole {
+            if !is_well_formed {
                 return false;
             }
         }
@@ -186,7 +187,8 @@ pub fn encode_splice<'a>(
 }
 
 /// Replaces the splices from the offset `from` on by one with a bitmap, if that is shorter. They
-/// must have removed the items at these ascending indexes.
+/// must have removed the items at these ascending indexes. For example, the indexes 10, 12 and 15
+/// become the start 10 and the one byte `0b10_0101`.
 pub fn shorten_removals(splices: &mut Vec<u8>, from: usize, indexes: &[usize]) {
     let [first, .., last] = *indexes else { return };
     let length = (last - first) / 8 + 1;
@@ -205,7 +207,8 @@ pub fn shorten_removals(splices: &mut Vec<u8>, from: usize, indexes: &[usize]) {
     put_bytes(splices, &bitmap);
 }
 
-/// The ranges that ascending indexes make, from the last to the first.
+/// The ranges that ascending indexes make, from the last to the first. For example, 1, 2, 3 and 7
+/// give `7..8` and then `1..4`.
 pub fn ranges_backwards(indexes: &[usize]) -> impl Iterator<Item = Range<usize>> {
     indexes.chunk_by(|one, next| one + 1 == *next).rev().map(|run| run[0]..run[0] + run.len())
 }

@@ -13,7 +13,8 @@
 //! rule 30 stay used, and are back in 15 s. By the second the bucket is still refilled in 30 s, so
 //! 60 count as used.
 //!
-//! See also [generations] and [backlogs].
+//! Slots store [generations] to tell by which quota they were charged. A conversion rewrites the
+//! [backlogs], which say how far buckets are from being refilled.
 //!
 //! [generations]: crate::kinds::generation
 //! [backlogs]: crate::kinds::bucket
@@ -41,7 +42,7 @@ pub(super) enum PastQuota {
 }
 
 impl Table {
-    /// Says whether the buckets of policies keep the units used when their quota changes. They do
+    /// Sets whether the buckets of policies keep the units used when their quota changes. They do
     /// in a new table. Replicas must switch between the same two commands.
     pub fn set_keeps_units(&self, keeps: bool) {
         // Relaxed, here and below: only the thread that applies commands depends on the moment.

@@ -85,8 +85,8 @@ impl Table {
         self.keep_horizon_far(Now { time, ..Now::default() });
     }
 
-    /// Whether a narrow bucket of this table is full at `time`, however long ago that is. Ask after
-    /// its word was read.
+    /// Whether a narrow bucket of this table is refilled at `time`, however long ago that is. Ask
+    /// after its word was read.
     #[inline]
     pub(super) fn is_refilled_at(&self, bucket: Payload, time: Timestamp) -> bool {
         Bucket::narrow_is_refilled(bucket.value(), self.horizon.get(), time)

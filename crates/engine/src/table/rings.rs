@@ -5,7 +5,8 @@
 //! Each count takes 16, 32 or 64 bits, as the largest count of the ring needs. So a limit of a few
 //! thousand units takes 184 bytes for each key, and no count is ever cut.
 //!
-//! See also [debt].
+//! A new ring has room for twice its limit, because of [debt]. So a limit of 30,000 begins with
+//! counts of 16 bits, and one of 40,000 with counts of 32.
 //!
 //! [debt]: crate::kinds#debt
 

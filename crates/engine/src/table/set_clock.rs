@@ -4,7 +4,9 @@
 //! Counters that were [fresh] at the old time are left out. Some replicas have swept them already.
 //! On the others, they would count again at an earlier time.
 //!
-//! See also [narrow and wide counters].
+//! For example, the clock showed Friday by mistake, and is set back to Monday. A daily counter with
+//! 40 units for Friday then has those 40 for Monday. That goes for [narrow and wide counters]
+//! alike.
 //!
 //! [fresh]: crate::kinds#fresh-counters
 //! [narrow and wide counters]: crate::kinds#narrow-and-wide

@@ -78,8 +78,8 @@ impl Pinned<'_> {
     /// ones, or its bucket is in use by another quota.
     pub fn is_outdated<F: FnMut() -> Now>(&self, charge: &Charge, stamp: &mut Stamp<F>) -> bool {
         let now = stamp.now();
-        !self.is_valid_at(charge, now)
-            || matches!(charge.quota, Quota::Bucket(_)) && self.is_of_other_quota(charge, now)
+        let is_bucket = matches!(charge.quota, Quota::Bucket(_));
+        !self.is_valid_at(charge, now) || (is_bucket && self.is_of_other_quota(charge, now))
     }
 
     /// Whether the charge's bucket is in use by another quota.

@@ -2,7 +2,11 @@
 //! decision depends on it, since a fresh counter and a missing one mean the same. It also moves
 //! counters out of the memory that `shrink.rs` wants to give back.
 //!
-//! See also [rings], [narrow and wide counters] and [cells].
+//! For example, a key uses one unit of 60 a minute, and never comes again. A second later its
+//! bucket is refilled, and the next sweep of its slot removes it.
+//!
+//! [Narrow and wide counters] differ in how that is done. A narrow one takes one swap. Wide ones
+//! are locked first, and their [rings] or [cells] go back to the pools.
 //!
 //! [fresh]: crate::kinds#fresh-counters
 //! [rings]: crate::kinds::Ring
