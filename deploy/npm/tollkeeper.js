@@ -18,7 +18,9 @@ if (process.execve) {
   process.removeAllListeners("warning");
   process.execve(program, [program, ...process.argv.slice(2)], process.env);
 }
-const child = spawn(program, process.argv.slice(2), { stdio: "inherit" });
+// SIGKILL cannot be passed on, so `tollkeeper demo` watches this process.
+const env = { ...process.env, TOLLKEEPER_LAUNCHER_PID: String(process.pid) };
+const child = spawn(program, process.argv.slice(2), { stdio: "inherit", env });
 child.on("error", ({ message }) => fail(message));
 for (const signal of ["SIGTERM", "SIGHUP"]) process.on(signal, () => child.kill(signal));
 // A terminal sends this one to both processes, and a second one would end the server at once.

@@ -9,7 +9,7 @@ use super::Cli;
 
 /// The commands by task. The word "commands:" follows each heading.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Basic", &["init", "serve", "check", "status"]),
+    ("Basic", &["demo", "init", "serve", "check", "status"]),
     ("Policy", &["policy", "explain", "replay"]),
     ("Customer and billing", &["identity", "override", "credits", "usage", "history"]),
     ("Counter", &["peek", "report", "adjust", "set", "reset"]),

@@ -8,11 +8,13 @@ mod connection;
 mod http;
 mod liveness;
 mod pages;
+mod paste;
 mod request;
 mod text;
 
 // Running a server, and watching it.
 mod bench;
+mod demo;
 mod log_format;
 mod serve;
 mod status;
@@ -75,6 +77,8 @@ struct Cli {
 // command's struct.
 #[derive(Subcommand)]
 enum CliCommand {
+    #[command(about = "Watch a cluster of three keep a limit while its leader dies")]
+    Demo(demo::Demo),
     #[command(about = "Run the server")]
     Serve(Box<serve::Serve>),
     #[command(about = "Write a first policy, with comments and tests")]
@@ -164,6 +168,7 @@ pub(crate) fn run() -> ExitCode {
     };
 
     match cli.command {
+        CliCommand::Demo(demo) => demo.run(),
         CliCommand::Serve(serve) => serve.run(old_names),
         CliCommand::Init(init) => init.run(),
         CliCommand::Check(check) => check.run(),

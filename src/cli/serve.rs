@@ -11,6 +11,7 @@ use tollkeeper_protocol::client::text_file;
 use crate::config::{Config, ConfigError, PortAddress, RawSettings, tcp_address};
 use crate::node::{self, Restore};
 
+use super::demo::orphans::end_with_demo;
 use super::fail;
 use super::legacy::{OldNames, warn_of_log_levels};
 
@@ -243,6 +244,9 @@ pub(super) struct Serve {
     /// certificate of the CA, unless there is an admin token]
     #[arg(long, value_name = "NAME", env = "TOLLKEEPER_INIT_BY", help_heading = "Cluster")]
     init_by: Option<String>,
+    /// Be a node of `tollkeeper demo`, which has this directory
+    #[arg(long, value_name = "DIR", hide = true)]
+    demo_directory: Option<PathBuf>,
 }
 
 /// The snapshot to start from.
@@ -256,6 +260,10 @@ enum Which {
 
 impl Serve {
     pub(super) fn run(self, old_names: OldNames) -> ExitCode {
+        if let Some(directory) = &self.demo_directory {
+            end_with_demo(directory.clone());
+        }
+
         log_to_stderr();
         let config = match self.config(old_names) {
             Ok(config) => config,

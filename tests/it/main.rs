@@ -29,6 +29,7 @@ mod confinement;
 mod console;
 mod credits;
 mod delay;
+mod demo;
 mod disks;
 mod drain;
 mod early_replies;

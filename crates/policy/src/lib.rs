@@ -72,6 +72,7 @@ pub use compiled_test::Test;
 pub use datetime::month::Month;
 pub use datetime::{format_time, parse_time};
 pub use describe::diff::{Change, ChangeSort, CounterEffect, diff, render_changes};
+pub use describe::example_requests::{ExampleCustomer, ExampleRequest};
 #[cfg(any(test, feature = "testing"))]
 pub use examples::EXAMPLES;
 pub use legacy::names::WindowChange;

@@ -1,5 +1,5 @@
 //! Describes policies for people. Each API becomes a [`Page`](page::Page). `show` prints pages, and
-//! `diff` compares those of two policies.
+//! `diff` compares those of two policies. `example_requests` makes up requests to try.
 
 pub(crate) mod entry;
 mod header_entry;
@@ -7,4 +7,5 @@ mod limit_entry;
 mod page;
 
 pub(crate) mod diff;
+pub(crate) mod example_requests;
 mod show;

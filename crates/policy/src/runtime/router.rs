@@ -100,6 +100,18 @@ impl RouteNode {
     }
 }
 
+/// A method and a path that a route matches.
+pub(crate) struct ExampleRoute {
+    pub(crate) method: String,
+    pub(crate) path: String,
+}
+
+impl Default for ExampleRoute {
+    fn default() -> Self {
+        Self { method: "GET".to_owned(), path: "/".to_owned() }
+    }
+}
+
 impl Default for Router {
     fn default() -> Self {
         Self { methods: Vec::new(), nodes: vec![RouteNode::default()], words: 0, names_head: false }
@@ -107,6 +119,33 @@ impl Default for Router {
 }
 
 impl Router {
+    /// An example of each route, such as `POST /images/1` for `POST /images/:id`.
+    pub(crate) fn example_routes(&self) -> Vec<ExampleRoute> {
+        let mut examples = Vec::new();
+        let mut unvisited = vec![(&self.nodes[0], String::new())];
+        while let Some((node, path)) = unvisited.pop() {
+            for end in node.ends.iter().chain(&node.rests) {
+                let mut example = ExampleRoute::default();
+                if let Some(method) = end.method {
+                    example.method =
+                        String::from_utf8_lossy(&self.methods[usize::from(method)]).into();
+                }
+                example.path += path.trim_start_matches('/');
+                examples.push(example);
+            }
+
+            let literals = node.literals.iter().map(|(text, next)| (text.to_vec(), *next));
+            let templates =
+                node.templates.iter().map(|(template, next)| (template.example(), *next));
+            let any = node.any.map(|next| (b"1".to_vec(), next));
+            for (segment, next) in literals.chain(templates).chain(any).rev() {
+                let segment = String::from_utf8_lossy(&segment);
+                unvisited.push((&self.nodes[next as usize], format!("{path}/{segment}")));
+            }
+        }
+        examples
+    }
+
     /// Words in a bit set that has one bit for each route set.
     pub(crate) fn words(&self) -> usize {
         self.words

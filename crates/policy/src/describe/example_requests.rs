@@ -1,0 +1,157 @@
+//! Makes up requests that fit a policy, from its tests and its routes. They are guesses: a rule may
+//! deny one, or a limit may need a value that no test names.
+
+use std::collections::BTreeMap;
+
+use crate::compiled::Policy;
+use crate::compiled_test::{StepAction, TestStep};
+use crate::runtime::handle::Handle;
+use crate::runtime::identities::ACCOUNT;
+use crate::runtime::router::ExampleRoute;
+use crate::runtime::slots::{AttributeSlot, Need, SlotUse};
+use crate::text::document::REQUESTS;
+
+/// The most examples that come from tests, and the most that come from routes.
+const EXAMPLES_MAX: usize = 64;
+
+/// A request that any [`ExampleCustomer`] can send.
+#[derive(Clone, Debug)]
+pub struct ExampleRequest {
+    /// The name of the API.
+    pub api: String,
+    /// The HTTP method.
+    pub method: String,
+    /// The path.
+    pub path: String,
+    /// The units of each meter, other than `requests`.
+    pub costs: BTreeMap<String, u64>,
+    attributes: Vec<(String, ExampleValue)>,
+}
+
+/// Who sends an [`ExampleRequest`].
+#[derive(Clone, Copy, Debug)]
+pub struct ExampleCustomer<'a> {
+    /// It serves as the customer's user, team, API key and so on.
+    pub name: &'a str,
+    /// The customer's address.
+    pub ip: &'a str,
+}
+
+#[derive(Clone, Debug)]
+enum ExampleValue {
+    /// It tells the customers apart.
+    OfCustomer,
+    Fixed(String),
+}
+
+impl Policy {
+    /// Requests that may fit the policy: first those of its tests, and then one for each route.
+    pub fn example_requests(&self) -> Vec<ExampleRequest> {
+        let tests =
+            self.tests().iter().filter_map(|test| Some((self.handle_of(test.api(), None)?, test)));
+        let of_tests = tests.flat_map(|(api, test)| {
+            let sends =
+                test.steps.iter().filter(|step| matches!(step.action, StepAction::Send { .. }));
+            sends.map(move |step| ExampleRequest::of_step(api, step))
+        });
+
+        let apis = self.apis().filter_map(|api| self.handle_of(api, None));
+        let of_routes = apis.flat_map(|api| {
+            let routes = api.routing.router.iter().flat_map(|router| router.example_routes());
+            let routes = routes.chain([ExampleRoute::default()]);
+            routes.map(move |route| ExampleRequest::of_route(api, route))
+        });
+
+        of_tests.take(EXAMPLES_MAX).chain(of_routes.take(EXAMPLES_MAX)).collect()
+    }
+}
+
+impl ExampleRequest {
+    /// The attributes with which a customer sends it.
+    pub fn attributes<'a>(&'a self, customer: ExampleCustomer<'a>) -> BTreeMap<&'a str, &'a str> {
+        let pairs = self.attributes.iter().map(|(name, value)| match value {
+            ExampleValue::OfCustomer => (name.as_str(), customer.value_of(name)),
+            ExampleValue::Fixed(value) => (name.as_str(), value.as_str()),
+        });
+        pairs.collect()
+    }
+
+    fn of_route(api: &Handle, route: ExampleRoute) -> Self {
+        let attributes = api
+            .slots()
+            .iter()
+            .filter_map(|slot| Some((slot.name.to_string(), made_up_value(api, slot)?)));
+        let meters = api.meters().iter().filter(|meter| ***meter != *REQUESTS);
+
+        Self {
+            api: api.api().to_owned(),
+            method: route.method,
+            path: route.path,
+            costs: meters.map(|meter| (meter.to_string(), 1)).collect(),
+            attributes: attributes.collect(),
+        }
+    }
+
+    /// The request of a test, but from another customer.
+    fn of_step(api: &Handle, step: &TestStep) -> Self {
+        let mut route = ExampleRoute::default();
+        let mut attributes = Vec::new();
+        for (slot, value) in api.slots().iter().zip(&step.values) {
+            let Some(value) = value else { continue };
+            let name = slot.name.to_string();
+            let value = String::from_utf8_lossy(value).into_owned();
+            match name.as_str() {
+                "method" => route.method = value,
+                "path" => route.path = value,
+                _ if slot.is_carrier() => {}
+                _ if names_customer(api, slot) => attributes.push((name, ExampleValue::OfCustomer)),
+                _ => attributes.push((name, ExampleValue::Fixed(value))),
+            }
+        }
+
+        let costs = api.meters().iter().map(ToString::to_string).zip(step.costs.iter().copied());
+        let costs = costs.filter(|(meter, units)| meter != REQUESTS && *units > 0).collect();
+        Self {
+            api: api.api().to_owned(),
+            method: route.method,
+            path: route.path,
+            costs,
+            attributes,
+        }
+    }
+}
+
+impl<'a> ExampleCustomer<'a> {
+    /// The customer's value of an attribute that tells customers apart.
+    pub fn value_of(self, attribute: &str) -> &'a str {
+        if attribute == "ip" { self.ip } else { self.name }
+    }
+}
+
+/// Whether an attribute only says whose counter it is. One that also chooses a quota, such as
+/// `model`, must keep its value.
+fn names_customer(api: &Handle, slot: &AttributeSlot) -> bool {
+    let name = &*slot.name;
+    let mut choosers = api.limits().iter().flat_map(|limit| api.slots().quota_attributes(limit));
+    let chooses_quota = name == "tier" || choosers.any(|chooser| chooser == name);
+    let is_identity = api.identities().any(|identity| identity == name);
+    is_identity || (slot.slot_use == SlotUse::Key && !chooses_quota)
+}
+
+/// A value for an attribute that no test names. `None` leaves the attribute out.
+fn made_up_value(api: &Handle, slot: &AttributeSlot) -> Option<ExampleValue> {
+    let first_identity = api.identities().next();
+    match &*slot.name {
+        "method" | "path" => None,
+        _ if slot.is_carrier() => None,
+        // The identity's record supplies these.
+        ACCOUNT | "tier" if first_identity.is_some() => None,
+        "tier" => api.tiers().next().map(|tier| ExampleValue::Fixed(tier.to_owned())),
+        name if first_identity == Some(name) || slot.slot_use == SlotUse::Key => {
+            Some(ExampleValue::OfCustomer)
+        }
+        // It may have to be a number, such as a count of seats.
+        _ if slot.need != Need::Optional => Some(ExampleValue::Fixed("1".to_owned())),
+        _ => None,
+    }
+}

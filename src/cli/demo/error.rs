@@ -1,0 +1,34 @@
+//! Why a demo ends early.
+
+use std::io;
+use std::path::PathBuf;
+use std::process::ExitStatus;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DemoError {
+    #[error("cannot write in {0}: {1}; TMPDIR chooses another place for the demo's files")]
+    Directory(PathBuf, io::Error),
+    #[error("cannot find enough free ports on 127.0.0.1 between {first} and {last}")]
+    NoPorts { first: u16, last: u16 },
+    #[error("cannot run a node: {0}")]
+    Process(io::Error),
+    #[error("node {node} has failed ({status}), and its log ends with:\n{log}")]
+    NodeFailed { node: u64, status: ExitStatus, log: String },
+    #[error("the cluster does not start: {0}")]
+    NoCluster(CallError),
+    #[error("cannot record the example customers: {0}")]
+    Identities(CallError),
+    #[error("cannot listen for keys and signals: {0}")]
+    Input(io::Error),
+}
+
+/// Why a call of a node has no result.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CallError {
+    #[error(transparent)]
+    Transport(#[from] ureq::Error),
+    #[error("a node answers {status}: {body}")]
+    Refused { status: u16, body: String },
+    #[error("cannot read a node's answer: {0}")]
+    Unreadable(#[from] serde_json::Error),
+}

@@ -1,0 +1,51 @@
+//! Follows a kill of the leader, up to its successor.
+
+use std::time::{Duration, Instant};
+
+use super::nodes::DemoCluster;
+
+/// The latest failover that the demo has caused.
+#[derive(Clone, Copy, Default)]
+pub(super) enum Failover {
+    #[default]
+    NoneYet,
+    Electing {
+        killed: u64,
+        killed_at: Instant,
+    },
+    Done {
+        killed: u64,
+        successor: u64,
+        took: Duration,
+    },
+}
+
+impl Failover {
+    /// Kills the leader, if the cluster can bear that now.
+    pub(super) fn begin(cluster: &mut DemoCluster) -> Option<Self> {
+        let killed_at = Instant::now();
+        cluster.kill_leader().map(|killed| Self::Electing { killed, killed_at })
+    }
+
+    /// Stops the clock once a node leads and can decide.
+    pub(super) fn follow(&mut self, cluster: &DemoCluster) {
+        if let Self::Electing { killed, killed_at } = *self
+            && let Some(successor) = cluster.leader()
+        {
+            *self = Self::Done { killed, successor, took: killed_at.elapsed() };
+        }
+    }
+
+    pub(super) fn line(self) -> Option<String> {
+        match self {
+            Self::NoneYet => None,
+            Self::Electing { killed, .. } => {
+                Some(format!("Node {killed} was killed. The others are electing a leader."))
+            }
+            Self::Done { killed, successor, took } => Some(format!(
+                "Node {killed} was killed, and node {successor} took over. The failover took {} ms.",
+                took.as_millis(),
+            )),
+        }
+    }
+}

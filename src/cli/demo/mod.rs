@@ -1,0 +1,187 @@
+//! `tollkeeper demo`: runs a real cluster on this machine, sends it requests, and kills its leader
+//! on demand. It uses the nodes only as any client could.
+
+mod calls;
+mod error;
+
+// The cluster.
+mod failover;
+mod nodes;
+pub(super) mod orphans;
+mod ports;
+
+// Its customers.
+mod requests;
+mod shop;
+mod tally;
+mod traffic;
+
+// The user.
+mod input;
+mod screen;
+mod tables;
+mod welcome;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+
+use crate::policy::{Policy, ValueTextError, parse_duration};
+
+use super::policy::{ANY_SEED, PolicyError, load_with_files};
+use super::{fail, succeed};
+
+use error::DemoError;
+use failover::Failover;
+use input::{Keyboard, Wish};
+use nodes::DemoCluster;
+use screen::{DemoScreen, Figures};
+use traffic::Traffic;
+
+/// How often the demo looks at the nodes. During an election it looks more often, because that
+/// decides how exact the failover's time is.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+const LOOK_EVERY_IN_ELECTION: Duration = Duration::from_millis(10);
+
+const NO_TRAFFIC: &str = "The demo sends no requests, because it finds none that this policy allows and limits.\n\
+    Send your own, or give the policy a [[test]] with such a request.";
+
+/// Runs a cluster of three nodes on this machine, with requests from three example customers. It
+/// shows what they were told beside what the cluster has counted, and prints commands to try.
+///
+/// The key k kills the leader, which comes back after 3 s. The key q or Ctrl-C ends the demo. Without
+/// a terminal, it reads these keys from its standard input, and prints its figures every 5 s.
+///
+/// The nodes listen on free ports of 127.0.0.1, and keep their files in a temporary directory. Nodes
+/// and files go when the demo ends, even if it is killed. Exits 0, or 2 on an error.
+#[derive(Args)]
+#[command(after_help = "Examples:
+  tollkeeper demo
+  tollkeeper demo --policy policy.toml
+  tollkeeper demo --kill-every 5s --for 8s")]
+pub(super) struct Demo {
+    /// Policy file, or a directory whose *.toml files together form the policy. The customers send a
+    /// request from its tests, or else from its routes [default: the policy of a small shop]
+    #[arg(long, value_name = "FILE|DIR")]
+    policy: Option<PathBuf>,
+    /// Kill the leader this often, as the key k does: 10s. A kill waits until all nodes are back
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    kill_every: Option<Duration>,
+    /// End after this long: 30s, 5min
+    #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
+    ends_after: Option<Duration>,
+    /// Only remove the directory of a demo that has died
+    #[arg(long, value_name = "DIR", hide = true, exclusive = true)]
+    remove: Option<PathBuf>,
+}
+
+impl Demo {
+    pub(super) fn run(self) -> ExitCode {
+        if let Some(directory) = &self.remove {
+            return orphans::remove(directory);
+        }
+
+        let policy = match &self.policy {
+            Some(path) => load_with_files(path, &ANY_SEED).map(|(policy, _)| policy),
+            None => Policy::compile(&[shop::POLICY], &ANY_SEED).map_err(PolicyError::Invalid),
+        };
+        match policy.map(|policy| self.run_with(&policy)) {
+            Ok(Ok(())) => ExitCode::SUCCESS,
+            Ok(Err(error)) => fail(&error.to_string()),
+            Err(error) => error.print(),
+        }
+    }
+
+    fn run_with(&self, policy: &Policy) -> Result<(), DemoError> {
+        let mut cluster = DemoCluster::start(policy)?;
+        requests::record_identities(policy, cluster.nodes[0].addresses.admin)?;
+
+        let keyboard = Keyboard::open().map_err(DemoError::Input)?;
+        let traffic = self.welcome(policy, &cluster);
+        self.watch(&mut cluster, &traffic, &keyboard)
+    }
+
+    /// Chooses the requests, prints the user's, and begins to send the customers'.
+    fn welcome(&self, policy: &Policy, cluster: &DemoCluster) -> Traffic {
+        let nodes = &cluster.nodes;
+        succeed(&welcome::console(nodes));
+
+        let sent = match self.policy {
+            None => shop::request(policy, shop::SEARCH),
+            Some(_) => requests::first_limited(policy, nodes[0].addresses.admin),
+        };
+        let Some(sent) = sent else {
+            succeed(NO_TRAFFIC);
+            return Traffic::default();
+        };
+
+        let (invitation, pasted) = match self.policy {
+            None => (shop::INVITATION, shop::request(policy, shop::ORDERS)),
+            Some(_) => ("The customers send this request. Paste it into another terminal:", None),
+        };
+        let commands = welcome::commands(policy, pasted.as_ref().unwrap_or(&sent), nodes);
+        succeed(&format!("\n{invitation}\n{commands}"));
+
+        let http_addresses: Vec<_> = nodes.iter().map(|node| node.addresses.http).collect();
+        Traffic::start(&sent, &http_addresses)
+    }
+
+    /// Shows the figures and obeys the keys, until the demo ends.
+    fn watch(
+        &self,
+        cluster: &mut DemoCluster,
+        traffic: &Traffic,
+        keyboard: &Keyboard,
+    ) -> Result<(), DemoError> {
+        let began_at = Instant::now();
+        let mut screen = DemoScreen::default();
+        let mut failover = Failover::NoneYet;
+        let mut next_kill_at = self.kill_every.map(|interval| began_at + interval);
+
+        while self.ends_after.is_none_or(|time| began_at.elapsed() < time) {
+            cluster.tend()?;
+            failover.follow(cluster);
+
+            if next_kill_at.is_some_and(|at| at <= Instant::now())
+                && let Some(begun) = Failover::begin(cluster)
+            {
+                failover = begun;
+                next_kill_at = self.kill_every.map(|interval| Instant::now() + interval);
+            }
+
+            // A closed pipe ends the demo: its reader has seen enough.
+            if screen.show(&self.figures(cluster, traffic, failover)).is_err() {
+                break;
+            }
+
+            let pause = match failover {
+                Failover::Electing { .. } => LOOK_EVERY_IN_ELECTION,
+                _ => LOOK_EVERY,
+            };
+            match keyboard.next_wish(pause) {
+                Some(Wish::KillLeader) => next_kill_at = Some(Instant::now()),
+                Some(Wish::Quit) => break,
+                None => {}
+            }
+        }
+
+        let _ = screen.print(&self.figures(cluster, traffic, failover));
+        Ok(())
+    }
+
+    fn figures(&self, cluster: &DemoCluster, traffic: &Traffic, failover: Failover) -> Figures {
+        let tallies = traffic.tallies();
+        let customers = (!tallies.is_empty()).then(|| tables::customers(&tallies));
+        let verdict = self.policy.is_none().then(|| shop::verdict(&tallies));
+
+        let parts = [customers, verdict, failover.line()];
+        let counts = parts.into_iter().flatten().map(|part| part + "\n").collect();
+        Figures { nodes: tables::nodes(&cluster.nodes), counts }
+    }
+}
+
+fn duration(text: &str) -> Result<Duration, ValueTextError> {
+    parse_duration(text).map(|time| Duration::from_nanos(time.get()))
+}

@@ -1,0 +1,253 @@
+//! The demo's cluster: three processes of `tollkeeper serve`, and their files.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::admin::bodies;
+use crate::policy::Policy;
+
+use super::calls::HttpClient;
+use super::error::{CallError, DemoError};
+use super::orphans::DIRECTORY_PREFIX;
+use super::ports::{Addresses, PortBlock};
+
+const NODES: u16 = 3;
+
+/// How long a dead node stays down, so that one can see the others work without it.
+const DOWN_TIME: Duration = Duration::from_secs(3);
+
+/// The longest wait for one step of the start, and the pause between its tries.
+const START_TIME_MAX: Duration = Duration::from_secs(60);
+const START_PAUSE: Duration = Duration::from_millis(20);
+
+const PROBE_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// How many lines of a failed node's log are shown.
+const LOG_LINES_MAX: usize = 5;
+
+const POLICY_FOLDER: &str = "policy";
+
+/// The settings that all nodes share.
+const SETTINGS: [&str; 6] = [
+    "--cluster=demo",
+    "--workers=1",
+    "--max-memory=512MB",
+    "--log-max-bytes=128MB",
+    "--http-trusted=127.0.0.1",
+    "--http-headers=X-Toll-*",
+];
+
+/// Dropping it kills the nodes, and then removes their files.
+pub(super) struct DemoCluster {
+    pub(super) nodes: Vec<DemoNode>,
+    directory: TempDir,
+    program: PathBuf,
+    prober: HttpClient,
+    ports: PortBlock,
+}
+
+pub(super) struct DemoNode {
+    pub(super) id: u64,
+    pub(super) addresses: Addresses,
+    pub(super) state: NodeState,
+    process: Child,
+}
+
+/// What the last look at a node has found.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NodeState {
+    Leader,
+    Follower,
+    /// It is starting, or knows of no leader.
+    NotReady,
+    Down {
+        since: Instant,
+    },
+}
+
+impl DemoCluster {
+    /// Starts the nodes, and waits until all of them can decide.
+    pub(super) fn start(policy: &Policy) -> Result<Self, DemoError> {
+        let mut cluster = Self {
+            nodes: Vec::new(),
+            ports: PortBlock::find()?,
+            program: std::env::current_exe().map_err(DemoError::Process)?,
+            prober: HttpClient::new(PROBE_TIME_MAX),
+            directory: directory_with(policy)
+                .map_err(|error| DemoError::Directory(std::env::temp_dir(), error))?,
+        };
+
+        for number in 1..=NODES {
+            let id = number.into();
+            let addresses = cluster.ports.addresses(number);
+            let process = spawn(&cluster.program, cluster.directory.path(), id, addresses)?;
+            cluster.nodes.push(DemoNode { id, addresses, state: NodeState::NotReady, process });
+        }
+
+        cluster.retry(|cluster| cluster.probe_all("/livez"))?;
+        cluster.retry(Self::init)?;
+        cluster.retry(|cluster| cluster.probe_all("/readyz"))?;
+        cluster.tend()?;
+        Ok(cluster)
+    }
+
+    /// Looks at each node, and starts those again that have been down for long enough.
+    pub(super) fn tend(&mut self) -> Result<(), DemoError> {
+        let directory = self.directory.path();
+        for node in &mut self.nodes {
+            match node.state {
+                NodeState::Down { since } if since.elapsed() < DOWN_TIME => {}
+                NodeState::Down { .. } => {
+                    node.process = spawn(&self.program, directory, node.id, node.addresses)?;
+                    node.state = NodeState::NotReady;
+                }
+                _ => node.state = node.look(&self.prober, directory)?,
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn leader(&self) -> Option<u64> {
+        self.nodes.iter().find(|node| node.state == NodeState::Leader).map(|node| node.id)
+    }
+
+    /// Kills the leader with SIGKILL, and returns its number. Does nothing unless all nodes are
+    /// ready, because a cluster of three survives only one loss.
+    pub(super) fn kill_leader(&mut self) -> Option<u64> {
+        let followers = self.nodes.iter().filter(|node| node.state == NodeState::Follower).count();
+        if followers + 1 < self.nodes.len() {
+            return None;
+        }
+
+        let leader = self.nodes.iter_mut().find(|node| node.state == NodeState::Leader)?;
+        leader.kill();
+        Some(leader.id)
+    }
+
+    fn retry(&mut self, step: fn(&Self) -> Result<(), CallError>) -> Result<(), DemoError> {
+        let began_at = Instant::now();
+        while let Err(error) = step(self) {
+            if began_at.elapsed() > START_TIME_MAX {
+                return Err(DemoError::NoCluster(error));
+            }
+            self.tend()?;
+            std::thread::sleep(START_PAUSE);
+        }
+        Ok(())
+    }
+
+    fn probe_all(&self, path: &str) -> Result<(), CallError> {
+        self.nodes.iter().try_for_each(|node| self.prober.probe(node.addresses.admin, path))
+    }
+
+    fn init(&self) -> Result<(), CallError> {
+        let members = self.nodes.iter().map(|node| (node.id, node.addresses.peer.to_string()));
+        let body = json!(bodies::Init { members: members.collect() });
+        let admin = self.nodes[0].addresses.admin;
+        HttpClient::new(START_TIME_MAX).post::<Value>(admin, "/v1/cluster/init", &body).map(drop)
+    }
+}
+
+impl DemoNode {
+    /// The id of its process, unless it is down.
+    pub(super) fn pid(&self) -> Option<u32> {
+        match self.state {
+            NodeState::Down { .. } => None,
+            _ => Some(self.process.id()),
+        }
+    }
+
+    fn look(&mut self, prober: &HttpClient, directory: &Path) -> Result<NodeState, DemoError> {
+        let admin = self.addresses.admin;
+        match self.process.try_wait().map_err(DemoError::Process)? {
+            Some(status) if status.code().is_some_and(|code| code != 0) => {
+                let log = last_lines(&log_path(directory, self.id));
+                Err(DemoError::NodeFailed { node: self.id, status, log })
+            }
+            // The user may stop or kill a node too.
+            Some(_) => Ok(NodeState::Down { since: Instant::now() }),
+            None if prober.probe(admin, "/readyz").is_err() => Ok(NodeState::NotReady),
+            None if prober.probe(admin, "/leaderz").is_ok() => Ok(NodeState::Leader),
+            None => Ok(NodeState::Follower),
+        }
+    }
+
+    fn kill(&mut self) {
+        // These fail only if the process is gone already.
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+        self.state = NodeState::Down { since: Instant::now() };
+    }
+}
+
+impl Drop for DemoNode {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// Makes the demo's directory. It gets a copy of the policy, since the user may edit the original
+/// before a node comes back.
+fn directory_with(policy: &Policy) -> io::Result<TempDir> {
+    let directory = TempDir::with_prefix(DIRECTORY_PREFIX)?;
+    let folder = directory.path().join(POLICY_FOLDER);
+    fs::create_dir(&folder)?;
+
+    for (name, text) in policy.sources() {
+        let name = Path::new(name).with_extension("toml");
+        fs::write(folder.join(name.file_name().unwrap_or_default()), text)?;
+    }
+    Ok(directory)
+}
+
+fn spawn(
+    program: &Path,
+    directory: &Path,
+    id: u64,
+    addresses: Addresses,
+) -> Result<Child, DemoError> {
+    let log = File::create(log_path(directory, id))
+        .map_err(|error| DemoError::Directory(directory.to_owned(), error))?;
+
+    let mut command = Command::new(program);
+    command.current_dir(directory).arg("serve").args(SETTINGS).args([
+        format!("--node-id={id}"),
+        format!("--data=node-{id}"),
+        format!("--policy={POLICY_FOLDER}"),
+        format!("--listen={}", addresses.binary),
+        format!("--peer-listen={}", addresses.peer),
+        format!("--admin={}", addresses.admin),
+        format!("--http={}", addresses.http),
+        format!("--resp={}", addresses.redis),
+    ]);
+    command.arg("--demo-directory").arg(directory);
+
+    // The user's variables are meant for other servers.
+    for (name, _) in std::env::vars_os() {
+        if name.to_string_lossy().starts_with("TOLLKEEPER_") {
+            command.env_remove(name);
+        }
+    }
+
+    // A signal to the demo's process group must not reach the nodes, which may have to clean up.
+    // `orphans` explains that, and the pipe.
+    command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
+    command.spawn().map_err(DemoError::Process)
+}
+
+fn log_path(directory: &Path, id: u64) -> PathBuf {
+    directory.join(format!("node-{id}.log"))
+}
+
+fn last_lines(path: &Path) -> String {
+    let text = fs::read_to_string(path).unwrap_or_else(|error| format!("(unreadable: {error})"));
+    let lines: Vec<&str> = text.lines().collect();
+    lines[lines.len().saturating_sub(LOG_LINES_MAX)..].join("\n")
+}

@@ -1,0 +1,82 @@
+//! The example customers, and the requests that they send.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::policy::{ExampleCustomer, ExampleRequest, Policy};
+
+use super::calls::HttpClient;
+use super::error::DemoError;
+use super::tally::CheckAnswer;
+
+/// A customer whose requests the demo sends.
+pub(super) struct Sender {
+    pub(super) customer: ExampleCustomer<'static>,
+    /// The time between an answer and the next request.
+    pub(super) pause: Duration,
+}
+
+pub(super) const SENDERS: [Sender; 3] = [
+    Sender {
+        customer: ExampleCustomer { name: "ada", ip: "192.0.2.1" },
+        pause: Duration::from_millis(1000),
+    },
+    Sender {
+        customer: ExampleCustomer { name: "bob", ip: "192.0.2.2" },
+        pause: Duration::from_millis(250),
+    },
+    Sender {
+        customer: ExampleCustomer { name: "greedy", ip: "192.0.2.3" },
+        pause: Duration::from_millis(50),
+    },
+];
+
+/// The customer in the lines to paste.
+pub(super) const USER: ExampleCustomer<'static> = ExampleCustomer { name: "you", ip: "192.0.2.4" };
+
+const CALL_TIME_MAX: Duration = Duration::from_secs(30);
+
+/// The body of a check or a peek.
+pub(super) fn check_body(request: &ExampleRequest, customer: ExampleCustomer<'_>) -> Value {
+    let mut body = json!({
+        "api": request.api,
+        "method": request.method,
+        "path": request.path,
+        "attributes": request.attributes(customer),
+    });
+    if !request.costs.is_empty() {
+        body["cost"] = json!(request.costs);
+    }
+    body
+}
+
+/// Gives each customer an account of the first tier, in each API that has accounts.
+pub(super) fn record_identities(policy: &Policy, admin: SocketAddr) -> Result<(), DemoError> {
+    let client = HttpClient::new(CALL_TIME_MAX);
+    for api in policy.apis().filter_map(|api| policy.handle_of(api, None)) {
+        let Some(attribute) = api.identities().next() else { continue };
+
+        for customer in SENDERS.iter().map(|sender| sender.customer).chain([USER]) {
+            let body = json!({
+                "api": api.api(),
+                "attribute": attribute,
+                "value": customer.value_of(attribute),
+                "account": customer.name,
+                "tier": api.tiers().next(),
+            });
+            client.post::<Value>(admin, "/v1/identities", &body).map_err(DemoError::Identities)?;
+        }
+    }
+    Ok(())
+}
+
+/// The first of the policy's examples that the cluster would allow, and count on a limit.
+pub(super) fn first_limited(policy: &Policy, admin: SocketAddr) -> Option<ExampleRequest> {
+    let client = HttpClient::new(CALL_TIME_MAX);
+    policy.example_requests().into_iter().find(|request| {
+        let answer = client.post::<CheckAnswer>(admin, "/v1/peek", &check_body(request, USER));
+        answer.is_ok_and(|answer| answer.allows() && !answer.limits.is_empty())
+    })
+}

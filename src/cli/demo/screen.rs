@@ -1,0 +1,81 @@
+//! Shows the figures below the lines to paste. A terminal gets them again in the same place, so the
+//! lines above can be selected. Any other output gets them when a node changes, and now and then.
+
+use std::io::{self, Write};
+use std::time::{Duration, Instant};
+
+use console::{Term, style, truncate_str};
+
+use super::input::is_in_foreground;
+
+/// How often an output that is no terminal gets the figures while no node changes.
+const PRINT_EVERY: Duration = Duration::from_secs(5);
+
+const KEYS: &str = "Press k to kill the leader, which comes back by itself, or q to quit.";
+
+const ERASE_LINE: &str = "\r\x1b[K";
+const ERASE_BELOW: &str = "\x1b[J";
+const ONE_LINE_UP: &str = "\x1b[A";
+
+/// The text that changes. Each of its lines ends with a newline.
+#[derive(Default)]
+pub(super) struct Figures {
+    pub(super) nodes: String,
+    pub(super) counts: String,
+}
+
+#[derive(Default)]
+pub(super) struct DemoScreen {
+    /// How many lines above the cursor the next figures overwrite.
+    drawn_lines: usize,
+    printed_nodes: String,
+    printed_at: Option<Instant>,
+}
+
+impl DemoScreen {
+    pub(super) fn show(&mut self, figures: &Figures) -> io::Result<()> {
+        let can_draw =
+            is_in_foreground(&io::stdout()) && std::env::var("TERM").as_deref() != Ok("dumb");
+        if can_draw {
+            return self.draw(figures);
+        }
+
+        self.drawn_lines = 0;
+        let is_due = self.printed_at.is_none_or(|at| at.elapsed() >= PRINT_EVERY);
+        if is_due || figures.nodes != self.printed_nodes {
+            self.print(figures)?;
+        }
+        Ok(())
+    }
+
+    /// Prints the figures for good, and uncut.
+    pub(super) fn print(&mut self, figures: &Figures) -> io::Result<()> {
+        let erase = format!("{ONE_LINE_UP}{ERASE_LINE}").repeat(self.drawn_lines);
+        self.drawn_lines = 0;
+        self.printed_nodes.clone_from(&figures.nodes);
+        self.printed_at = Some(Instant::now());
+        write(&format!("{erase}\n{}\n{}", figures.nodes, figures.counts))
+    }
+
+    fn draw(&mut self, figures: &Figures) -> io::Result<()> {
+        let text = format!("\n{}\n{}{}", figures.nodes, figures.counts, style(KEYS).bold());
+
+        // The cursor could not go back over lines that have wrapped, or have left the screen.
+        let (height, width) = Term::stdout().size();
+        let hidden_lines = (text.lines().count() + 1).saturating_sub(height.into());
+
+        let mut frame = ONE_LINE_UP.repeat(self.drawn_lines);
+        self.drawn_lines = 0;
+        for line in text.lines().skip(hidden_lines) {
+            frame += &format!("{ERASE_LINE}{}\n", truncate_str(line, width.into(), "…"));
+            self.drawn_lines += 1;
+        }
+        write(&(frame + ERASE_BELOW))
+    }
+}
+
+fn write(text: &str) -> io::Result<()> {
+    let mut stdout = io::stdout().lock();
+    stdout.write_all(text.as_bytes())?;
+    stdout.flush()
+}

@@ -1,0 +1,78 @@
+//! The demo's own policy. The demo knows what its limits promise, so it can say whether they hold.
+
+use crate::policy::{ExampleRequest, Policy, Source};
+
+use super::tally::{LimitNumbers, SPAN, Tally};
+
+pub(super) const POLICY: Source<'static> =
+    Source { name: "shop.toml", text: include_str!("shop.toml") };
+
+/// What the example customers ask for.
+pub(super) const SEARCH: &str = "/search";
+
+/// What the lines to paste ask for.
+pub(super) const ORDERS: &str = "/orders";
+
+/// The quota of the limit `rate`.
+const SEARCHES_PER_SPAN: u64 = 50;
+
+pub(super) const INVITATION: &str =
+    "You may order twice a minute. Paste these into another terminal to use that up:";
+
+pub(super) fn request(policy: &Policy, path: &str) -> Option<ExampleRequest> {
+    policy.example_requests().into_iter().find(|request| request.path == path)
+}
+
+/// Compares what the customers were told with the limit `rate`, and with the count of `plan`.
+pub(super) fn verdict(tallies: &[Tally]) -> String {
+    let busiest = tallies.iter().map(|tally| tally.busiest).max().unwrap_or(0);
+    let state = if busiest <= SEARCHES_PER_SPAN { "holds" } else { "WAS EXCEEDED" };
+    let limit = format!("The limit of {SEARCHES_PER_SPAN} in {} s {state}.", SPAN.as_secs());
+
+    let allowed: u64 = tallies.iter().map(|tally| tally.allowed).sum();
+    match tallies.iter().find(|tally| counted(tally) != tally.allowed) {
+        None => format!("{limit} Callers and cluster both count {allowed} requests."),
+        Some(tally) => format!(
+            "{limit} THE COUNTS DIFFER: {} counts {}, the cluster {}.\n\
+             They must, if you have asked in that name or changed its limits.",
+            tally.customer,
+            tally.allowed,
+            counted(tally),
+        ),
+    }
+}
+
+fn counted(tally: &Tally) -> u64 {
+    tally.limit("plan").and_then(LimitNumbers::used).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use serde_json::json;
+
+    use super::*;
+
+    fn verdict_after(allowed: u64, counted: u64) -> String {
+        let plan = json!({ "name": "plan", "limit": 1000, "remaining": 1000 - counted });
+        let answer = json!({ "decision": "allow", "limits": [plan] });
+        let mut tally = Tally::new("ada");
+        let now = Instant::now();
+        for _ in 0..allowed {
+            tally.add(serde_json::from_value(answer.clone()).unwrap(), now, Duration::ZERO);
+        }
+        verdict(&[Tally::new("bob"), tally])
+    }
+
+    #[test]
+    fn the_verdict_shows_one_request_too_many_and_one_lost_or_double_charge() {
+        assert!(POLICY.text.contains(&format!("\"{SEARCHES_PER_SPAN}/{}s\"", SPAN.as_secs())));
+        assert!(
+            verdict_after(50, 50).ends_with("holds. Callers and cluster both count 50 requests.")
+        );
+        assert!(verdict_after(51, 51).contains("WAS EXCEEDED"));
+        assert!(verdict_after(50, 49).contains("DIFFER: ada counts 50, the cluster 49"));
+        assert!(verdict_after(49, 50).contains("DIFFER: ada counts 49, the cluster 50"));
+    }
+}

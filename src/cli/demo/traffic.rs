@@ -1,0 +1,104 @@
+//! Sends the customers' requests, on a thread for each. They ask the nodes in turn, as a balancer
+//! would. If a try fails, they ask the next node with the same request id, so nothing is charged
+//! twice.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::policy::ExampleRequest;
+
+use super::calls::HttpClient;
+use super::requests::{SENDERS, Sender, check_body};
+use super::tally::{CheckAnswer, Tally};
+
+/// A node that runs answers within 3 s, with a decision or without.
+const TRY_TIME_MAX: Duration = Duration::from_secs(4);
+const RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// After this time, a customer gives a request up.
+const REQUEST_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// The running senders. They end with the process.
+#[derive(Default)]
+pub(super) struct Traffic {
+    tallies: Vec<Arc<Mutex<Tally>>>,
+}
+
+impl Traffic {
+    /// Lets each customer send this request to the HTTP ports `nodes`, again and again.
+    pub(super) fn start(request: &ExampleRequest, nodes: &[SocketAddr]) -> Self {
+        let mut tallies = Vec::new();
+        for sender in SENDERS {
+            let tally = Arc::new(Mutex::new(Tally::new(sender.customer.name)));
+            tallies.push(Arc::clone(&tally));
+
+            let body = check_body(request, sender.customer);
+            let balancer = Balancer { client: HttpClient::new(TRY_TIME_MAX), nodes: nodes.into() };
+            std::thread::spawn(move || keep_sending(&sender, body, balancer, &tally));
+        }
+        Self { tallies }
+    }
+
+    pub(super) fn tallies(&self) -> Vec<Tally> {
+        self.tallies.iter().map(|tally| lock(tally).clone()).collect()
+    }
+}
+
+fn keep_sending(sender: &Sender, mut body: Value, mut balancer: Balancer, tally: &Mutex<Tally>) {
+    for number in 1_u64.. {
+        body["request_id"] = format!("{}-{number}", sender.customer.name).into();
+        let sent_at = Instant::now();
+        let Some(mut answer) = balancer.check(&body) else {
+            lock(tally).unanswered += 1;
+            continue;
+        };
+
+        let permit = answer.permit.take();
+        lock(tally).add(answer, sent_at, sent_at.elapsed());
+
+        std::thread::sleep(sender.pause);
+        if let Some(permit) = permit {
+            balancer.release(&permit);
+        }
+    }
+}
+
+fn lock(tally: &Mutex<Tally>) -> MutexGuard<'_, Tally> {
+    tally.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+struct Balancer {
+    client: HttpClient,
+    /// The first is the one that was asked last.
+    nodes: Vec<SocketAddr>,
+}
+
+impl Balancer {
+    fn check(&mut self, body: &Value) -> Option<CheckAnswer> {
+        self.try_nodes(|client, node| {
+            let answer: CheckAnswer = client.post(node, "/v1/check", body).ok()?;
+            Some(answer).filter(|answer| !answer.is_undecided())
+        })
+    }
+
+    /// If no node takes the permit back, it ends with its lease.
+    fn release(&mut self, permit: &str) {
+        let body = json!({ "permit": permit });
+        self.try_nodes(|client, node| client.post::<Value>(node, "/v1/release", &body).ok());
+    }
+
+    fn try_nodes<T>(&mut self, call: impl Fn(&HttpClient, SocketAddr) -> Option<T>) -> Option<T> {
+        let began_at = Instant::now();
+        while began_at.elapsed() < REQUEST_TIME_MAX {
+            self.nodes.rotate_left(1);
+            if let Some(result) = call(&self.client, self.nodes[0]) {
+                return Some(result);
+            }
+            std::thread::sleep(RETRY_PAUSE);
+        }
+        None
+    }
+}

@@ -1,0 +1,84 @@
+//! What the demo prints once: the console's address, and lines to paste.
+
+use std::net::SocketAddr;
+
+use crate::cli::paste::{program, quoted};
+use crate::policy::{ExampleRequest, Policy};
+
+use super::nodes::{DemoNode, NodeState};
+use super::requests::{USER, check_body};
+
+/// Names the console of a follower, which stays up when the leader is killed.
+pub(super) fn console(nodes: &[DemoNode]) -> String {
+    let node = nodes.iter().rfind(|node| node.state == NodeState::Follower).unwrap_or(&nodes[0]);
+    format!("Three nodes are running. The console is at http://{}", node.addresses.admin)
+}
+
+/// One request in three protocols, each for another node.
+pub(super) fn commands(policy: &Policy, request: &ExampleRequest, nodes: &[DemoNode]) -> String {
+    // Forward-auth would look for declared attributes in cookies, tokens and the like.
+    let api = policy.handle_of(&request.api, None);
+    let needs_json = api.is_some_and(|api| api.slots().declares_attributes());
+    let curl = if needs_json { curl_json } else { curl_forward_auth };
+
+    format!(
+        "  {}\n  {}\n  {}",
+        curl(request, nodes[0].addresses.http),
+        redis_cli(request, nodes[1].addresses.redis),
+        check(request, nodes[2].addresses.binary),
+    )
+}
+
+fn curl_forward_auth(request: &ExampleRequest, http: SocketAddr) -> String {
+    let ExampleRequest { api, method, path, costs, .. } = request;
+    let mut headers =
+        vec![format!("X-Forwarded-Method: {method}"), format!("X-Forwarded-Uri: {path}")];
+    for (name, value) in request.attributes(USER) {
+        headers.push(match name {
+            "ip" => format!("X-Forwarded-For: {value}"),
+            _ => format!("X-Toll-{}: {value}", name.replace('_', "-")),
+        });
+    }
+    for (meter, units) in costs {
+        headers.push(format!("X-Toll-Cost-{}: {units}", meter.replace('_', "-")));
+    }
+
+    let mut line = format!("curl -i {http}/v1/authorize/{api}");
+    for header in headers {
+        line += &format!(" -H {}", quoted(&header));
+    }
+    line
+}
+
+fn curl_json(request: &ExampleRequest, http: SocketAddr) -> String {
+    let body = quoted(&check_body(request, USER).to_string());
+    format!("curl {http}/v1/check -H 'Content-Type: application/json' -d {body}")
+}
+
+fn redis_cli(request: &ExampleRequest, redis: SocketAddr) -> String {
+    let ExampleRequest { api, method, path, costs, .. } = request;
+    let port = redis.port();
+    let mut line =
+        format!("redis-cli -p {port} TOLL.CHECK {api} {} {}", quoted(method), quoted(path));
+    for (name, value) in request.attributes(USER) {
+        line += &format!(" {} {}", quoted(name), quoted(value));
+    }
+    for (meter, units) in costs {
+        line += &format!(" @cost.{meter} {units}");
+    }
+    line
+}
+
+fn check(request: &ExampleRequest, binary: SocketAddr) -> String {
+    let ExampleRequest { api, method, path, costs, .. } = request;
+    let mut line = format!("{} check {api} {}", program(), quoted(&format!("{method} {path}")));
+    for (name, value) in request.attributes(USER) {
+        // A single `@` would make the command read a file.
+        let escape = if value.starts_with('@') { "@" } else { "" };
+        line += &format!(" {}", quoted(&format!("{name}={escape}{value}")));
+    }
+    for (meter, units) in costs {
+        line += &format!(" --cost {meter}={units}");
+    }
+    format!("{line} --server {binary}")
+}
