@@ -40,8 +40,9 @@ pub(super) struct ReportArgs {
 
 /// Charges more units to the limits of a request, or gives some back.
 ///
-/// A charge is never refused. Usage above a limit is debt, up to twice the limit; usage below zero
-/// counts as zero. A total takes the whole amount all the same. Concurrency limits and caps do not
+/// A charge may exceed a limit. Usage above a limit is debt, up to twice the limit; usage below zero
+/// counts as zero. A total takes the whole amount all the same. A prepaid balance refuses a charge
+/// if it has no grant, and takes back at most what it has paid. Concurrency limits and caps do not
 /// change. Exits 0 on success, also if no limit applies, and 2 on an error.
 #[derive(Args)]
 #[command(after_help = "Examples:
