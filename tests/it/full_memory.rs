@@ -122,6 +122,45 @@ fn a_flooded_node_bills_all_that_it_serves() {
     sell_during_floods(&daemon, || go_to(&daemon, "2050-05-01"));
 }
 
+/// Regression: a stranger was served without a total. Once the account was recorded, it got a total
+/// that lacked those units and listed no gap.
+#[test]
+#[ignore = "slow; .ci/run runs it"]
+fn an_account_that_is_recorded_after_it_was_refused_a_total_has_a_gap() {
+    avoid_midnight();
+    let policy = "schema = 1\n[api.shop]\nlog_attrs = ['account']\nsubject.account = ['api_key']\n\
+        limit.plan = { per = ['account'], calendar = '900/month', keep = '400day' }";
+    let flags = ["--max-memory=70MB", "--resp=127.0.0.1:0", "--answer-within=10s"];
+    let fleet = Fleet::plan("late-account", policy, 3).patient().with_flags(&flags).started(3);
+    let daemon = fleet.node(fleet.leader());
+    let record = |customer: u32| {
+        let account = format!("account={}", account(customer));
+        daemon.admin_command(&["identity", "put", &format!("api_key=k{customer}"), &account]).ok();
+    };
+    let buy = |customer: u32| {
+        daemon.ask(&["check", "shop", "GET /", &format!("api_key=k{customer}")]).ok();
+    };
+    let row = |customer: u32| {
+        let account = format!("account={}", account(customer));
+        daemon.admin_command(&["history", "totals", "shop", &account, "--json"]).json().pop()
+    };
+
+    record(0);
+    let refused = (1..200).map(|round| round * 500).find(|last| {
+        assert_eq!(Ledger::default().buy(daemon, last - 499..last + 1, 1), 0);
+        row(*last).is_none()
+    });
+    let refused = refused.expect("strangers find no memory");
+
+    buy(0);
+    record(refused);
+    buy(refused);
+    let [early, late] = [0, refused].map(|customer| row(customer).unwrap());
+    assert_eq!((&early["units"], &early["complete"]), (&json!(1), &json!(true)), "{early}");
+    assert_eq!((&late["units"], &late["complete"]), (&json!(1), &json!(false)), "{late}");
+    fleet.assert_tables_are_equal();
+}
+
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn a_flooded_cluster_bills_all_that_it_serves() {

@@ -171,7 +171,8 @@ impl Totals {
         self.has_format_7()
     }
 
-    /// Whether totals that are created out of order get the gaps of refused strangers.
+    /// Whether totals get the gaps of refused strangers if they are created out of order, or for
+    /// an account that was recorded after the refusal.
     #[inline]
     pub(super) fn tracks_late_strangers(&self) -> bool {
         self.has_format_7()

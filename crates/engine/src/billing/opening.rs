@@ -87,6 +87,20 @@ impl Totals {
         Some(())
     }
 
+    /// Notes that an operator has recorded a new identity or account in an API. Its customer may be
+    /// a stranger who was refused, and no longer looks like one. So the refusals so far concern
+    /// everybody who gets a total later in their windows.
+    pub fn note_new_identity(&self, api: &str) {
+        if !self.tracks_late_strangers() {
+            return;
+        }
+
+        let mut head = lock(&self.head);
+        for series in head.series.values_mut().filter(|series| series.api == api) {
+            extend_refusals_to_all(&mut series.record, 0);
+        }
+    }
+
     /// Gives the first total of a link the gaps of strangers, unless the totals of its chain show
     /// that the customer was not refused in this window.
     pub(super) fn inherit_refusals(&self, key: Key, window: Window, links: &[Charge]) {

@@ -7,6 +7,7 @@
 //!
 //! Principals have rules and functions of their own, so a batch cannot change them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -164,8 +165,27 @@ impl Records<'_> {
         if let Some(overrides) = overrides {
             changed.set_overrides(overrides);
         }
+        self.note_new_identities(&result);
         self.core.policy.store(Arc::new(changed));
         Ok((result, self.change_queue.push(change)))
+    }
+
+    /// Tells the totals in which APIs a change has recorded somebody who was a stranger so far.
+    fn note_new_identities(self, result: &ChangeResult) {
+        let results = match result {
+            ChangeResult::Batch(results) => results.as_slice(),
+            single => std::slice::from_ref(single),
+        };
+
+        let mut apis = BTreeSet::new();
+        for result in results {
+            if let ChangeResult::IdentityPut { api, before: None } = result {
+                apis.insert(api);
+            }
+        }
+        for api in apis {
+            self.core.state.totals().note_new_identity(api);
+        }
     }
 
     /// Restores the records of an earlier run. Overrides that do not fit the policy stay in the
