@@ -3,7 +3,10 @@
 //! With `TOLLKEEPER_TEST_PICTURES=DIR`, the tests named `operators_…` also take the pictures of
 //! `docs/operating/console.md`.
 
+mod demo;
 mod history;
+mod names;
+mod nodes;
 mod stats;
 
 use std::path::Path;
@@ -60,11 +63,19 @@ fn load(fleet: &Fleet) -> Runtime {
 }
 
 /// Checks that the page fits a phone and a desktop.
-fn look(browser: &Browser, page: &str) {
+fn fits(browser: &Browser, page: &str) {
     for width in [390, 1280] {
         browser.resize(width, 800);
         assert_eq!(browser.value("document.documentElement.scrollWidth"), width, "{page}");
-        let Some(directory) = std::env::var_os(PICTURES) else { continue };
+    }
+}
+
+/// Checks that the page fits, and takes its pictures if they are wanted.
+fn look(browser: &Browser, page: &str) {
+    fits(browser, page);
+    let Some(directory) = std::env::var_os(PICTURES) else { return };
+    for width in [390, 1280] {
+        browser.resize(width, 800);
         for scheme in ["dark", "light"] {
             let file = Path::new(&directory).join(format!("{page}-{width}-{scheme}.png"));
             browser.photograph(width, scheme, &file);
@@ -84,12 +95,12 @@ fn operators_do_their_tasks_in_a_few_clicks() {
     });
     let _load = load(&fleet);
     if std::env::var_os(PICTURES).is_some() {
-        // Fills the chart.
+        // Lets the customers use their quotas.
         std::thread::sleep(Duration::from_secs(83));
     }
     browser.go(&format!("http://{}", fleet.seats[0].admin));
     browser.see("#denied li", "team=pricebot");
-    look(&browser, "overview");
+    fits(&browser, "overview");
     visit_the_other_pages(&browser);
     answer_a_complaint(&browser);
     slow_down_the_worst_offender(&browser, &fleet);
@@ -125,7 +136,7 @@ fn visit_the_other_pages(browser: &Browser) {
 
     browser.click("nav [href='#cluster']");
     browser.see("tbody", "leader");
-    look(browser, "cluster");
+    fits(browser, "cluster");
 }
 
 /// "A customer complains about 429s: why, and until when?" The operator knows only their name.

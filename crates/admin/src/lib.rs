@@ -51,6 +51,8 @@ mod status;
 
 mod top;
 
+mod answers;
+
 mod trouble;
 
 mod redis;

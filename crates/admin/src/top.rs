@@ -9,11 +9,12 @@ use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
 use tollkeeper_policy::{Handle, Limit, Mode, Policy, Rights, Subject};
 use tollkeeper_service::observe::activity::{
-    HISTORY_SECONDS, Load, Lookback, NodeReport, Offender, Ranking, Rates, Survey, Surveys,
+    HISTORY_SECONDS, Load, Lookback, NodeDetails, NodeReport, Offender, Ranking, Rates, Survey,
+    Surveys,
 };
 use tollkeeper_service::{Core, MemberStatus, RedisLimiter};
 
-use super::bodies::{LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
+use super::bodies::{AnswerReport, LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
 use super::input::{deserialize, wrong};
 use super::trouble::trouble;
 use super::words::{bytes, grouped, rate};
@@ -51,12 +52,18 @@ impl TopReport {
         let only = query.limit_ids(&selected.limits, &selected.projects)?;
 
         let offenders = |ranking| offenders_of(service.surveys(), query.span, ranking, &only);
-        let (memory, reports, denied, nearest) = tokio::join!(
+        let (mut details, memory, reports, denied, nearest) = tokio::join!(
+            service.surveys().details(),
             service.surveys().memory_report(&loaded.policy),
             service.surveys().reports(),
             offenders(Ranking::Denied),
             offenders(Ranking::Nearest)
         );
+        // A node that reports without details counts as older, so one late answer must not decide.
+        if reports.found.keys().any(|node| !details.contains_key(node)) {
+            details.extend(service.surveys().details().await);
+        }
+
         let silent = [reports.silent, denied.silent, nearest.silent].concat();
         let reports = Survey { found: reports.found, silent };
 
@@ -75,6 +82,8 @@ impl TopReport {
         listed.cold_sort_by_key(|row| row.load.urgency());
         listed.truncate(LIMITS_MAX);
 
+        let nodes = nodes(port, &reports.found, &details).await;
+        let alone = details.values().next().filter(|_| !service.is_in_cluster());
         Ok(Self {
             trouble: trouble(port, &reports, rates),
             rates,
@@ -83,7 +92,9 @@ impl TopReport {
             limits_total,
             denied,
             nearest,
-            nodes: nodes(port, &reports.found).await,
+            answers: Some(AnswerReport::new(&details, &nodes)),
+            alone: alone.map(|own| own.profile.clone()),
+            nodes,
             memory,
         })
     }
@@ -236,11 +247,16 @@ fn add_up(reports: &BTreeMap<u64, NodeReport>) -> Sums {
     Sums { rates, history: history.split_off(HISTORY_SECONDS.saturating_sub(known)), loads }
 }
 
-async fn nodes(port: &AdminPort, reports: &BTreeMap<u64, NodeReport>) -> Vec<NodeRow> {
+async fn nodes(
+    port: &AdminPort,
+    reports: &BTreeMap<u64, NodeReport>,
+    details: &BTreeMap<u64, NodeDetails>,
+) -> Vec<NodeRow> {
     let Ok(status) = port.service.peers().status().await else { return Vec::new() };
 
     let mut rows = Vec::new();
-    for MemberStatus { node, peer, role, reachable, lag, clock_offset_ms, .. } in status.nodes {
+    for MemberStatus { node, peer, role, reachable, lag, clock_offset_ms, keys, .. } in status.nodes
+    {
         let report = reports.get(&node);
         let state = match &*role {
             _ if !reachable && report.is_none() => "unreachable",
@@ -250,6 +266,7 @@ async fn nodes(port: &AdminPort, reports: &BTreeMap<u64, NodeReport>) -> Vec<Nod
         };
         let checks = report.map(|report| Rates::recent(&report.history).total());
         let disk = report.and_then(|report| report.disk);
+        let profile = details.get(&node).map(|details| details.profile.clone());
         rows.push(NodeRow {
             node,
             peer,
@@ -258,6 +275,9 @@ async fn nodes(port: &AdminPort, reports: &BTreeMap<u64, NodeReport>) -> Vec<Nod
             lag,
             clock_offset_ms,
             disk,
+            keys,
+            is_older: report.is_some() && profile.is_none(),
+            profile,
         });
     }
     rows
@@ -323,11 +343,17 @@ impl OffenderRow {
 
 impl NodeRow {
     /// The names of its [stats](Self::stats).
-    pub const STATS: [&str; 5] = ["Checks/s", "Entries behind", "Clock", "Log", "Disk free"];
+    pub const STATS: [&str; 8] =
+        ["Version", "Full", "Counters", "Checks/s", "Entries behind", "Clock", "Log", "Disk free"];
 
     /// Its stats in words.
-    pub fn stats(&self) -> [String; 5] {
+    pub fn stats(&self) -> [String; 8] {
+        let profile = self.profile.as_ref();
+        let older = self.is_older.then(|| "older".to_owned());
         let stats = [
+            profile.map(|profile| profile.version.clone()).or(older),
+            profile.map(|profile| format!("{}%", profile.percent_full())),
+            self.keys.map(grouped),
             self.checks.map(rate),
             self.lag.map(grouped),
             self.clock_offset_ms.map(|ms| format!("{:+} ms", ms as i64)),

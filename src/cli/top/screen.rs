@@ -3,7 +3,7 @@
 use console::{Alignment, Color, measure_text_width, pad_str, style, truncate_str};
 
 use crate::admin::bodies::{LimitLoad, NodeRow, OffenderRow, Rates, TopReport};
-use crate::admin::words::{grouped, rate};
+use crate::admin::words::{duration, grouped, rate};
 use crate::cli::cluster::shareholders_text;
 use crate::cli::text::{printable, table};
 
@@ -82,7 +82,7 @@ impl Screen {
             format!("{} {name}/s", rate(rate_in(&self.report.rates)))
         });
         let head = [self.title(), rates.join(" · ")].into_iter().chain(self.memory());
-        let head = head.chain(self.report.trouble.clone());
+        let head = head.chain(self.answers()).chain(self.report.trouble.clone());
         let tables =
             Tab::ALL.map(|tab| format!("\n{}\n{}", tab.title(), self.table(tab).trim_end()));
         head.chain(tables).collect::<Vec<_>>().join("\n")
@@ -100,11 +100,26 @@ impl Screen {
         Some(format!("from memory {} of allowed · {holders}", memory.percent_text()))
     }
 
+    /// A line about the time to answer, and one about the ways, if there were checks.
+    fn answers(&self) -> Vec<String> {
+        let answers = self.report.answers.as_ref().filter(|answers| !answers.ways.is_empty());
+        let Some(answers) = answers else { return Vec::new() };
+
+        let [p50, p99] = answers.percentiles();
+        let mut times = vec![format!("median {p50}"), format!("99th percentile {p99}")];
+        times.extend(answers.commit_p50_ns.map(|nanos| format!("log entry {}", duration(nanos))));
+        times.extend(answers.caveat());
+
+        let ways = answers.ways.iter().map(|row| format!("{} {}/s", row.title(), rate(row.checks)));
+        vec![times.join(" · "), ways.collect::<Vec<_>>().join(" · ")]
+    }
+
     /// The lines that fill a terminal of this size. Also keeps the chosen row within its table.
     pub(super) fn lines(&mut self, width: usize, height: usize) -> Vec<String> {
         let title = format!("{}  {}", style("Tollkeeper").bold(), printable(&self.title()));
         let mut lines = [vec![title], self.trouble(width), self.charts(width)].join(&String::new());
         lines.extend(self.memory());
+        lines.extend(self.answers().iter().flat_map(|line| wrap(line, width)));
         lines.push(String::new());
 
         if self.query.subject.is_some() {
@@ -200,6 +215,12 @@ impl Screen {
             Tab::Nearest if nearest.is_empty() => {
                 "no other key has passed half of its quota".to_owned()
             }
+            Tab::Nodes if let Some(own) = &self.report.alone => format!(
+                "this node runs alone · version {} · {}% full · counters {}",
+                printable(&own.version),
+                own.percent_full(),
+                grouped(own.keys)
+            ),
             Tab::Nodes if nodes.is_empty() => "this node runs alone".to_owned(),
             Tab::Denied => headed(
                 ["  denials", "limit", "@hash", "subject"],
@@ -217,11 +238,14 @@ impl Screen {
                 &[0, 1, 2, 3],
             ),
             Tab::Nodes => {
-                let [checks, lag, clock, log, free] = NodeRow::STATS;
+                let [version, full, keys, checks, lag, clock, log, free] = NodeRow::STATS;
                 headed(
-                    ["node", "state", checks, lag, clock, log, free, "address"],
+                    [
+                        "node", "state", version, full, keys, checks, lag, clock, log, free,
+                        "address",
+                    ],
                     nodes.iter().map(node),
-                    &[2, 3, 4, 5, 6],
+                    &[3, 4, 5, 6, 7, 8, 9],
                 )
             }
         }
@@ -263,9 +287,21 @@ fn limit(limit: &LimitLoad) -> [String; 6] {
     ]
 }
 
-fn node(node: &NodeRow) -> [String; 8] {
-    let [checks, lag, clock, log, free] = node.stats();
-    [node.node.to_string(), node.state.clone(), checks, lag, clock, log, free, node.peer.clone()]
+fn node(node: &NodeRow) -> [String; 11] {
+    let [version, full, keys, checks, lag, clock, log, free] = node.stats();
+    [
+        node.node.to_string(),
+        node.state.clone(),
+        version,
+        full,
+        keys,
+        checks,
+        lag,
+        clock,
+        log,
+        free,
+        node.peer.clone(),
+    ]
 }
 
 #[cfg(test)]

@@ -59,8 +59,10 @@ fn a_search_opens_the_api_that_denies_and_never_claims_room_that_it_has_not_seen
     see(&daemon, "", "dan", &["selected>models", "Denied by large.day."]);
     see(&daemon, "", "evil", &["selected>files", "Denied by the rule banned."]);
     see(&daemon, "files", "user=cy", &["could not check", "rule inside", "<dt>pair"]);
+    daemon.ask(&["check", "files", "PUT /a", "user=cy", "ip=192.0.2.1"]).ok();
     see(&daemon, "files", "user=cy ip=192.0.2.1", &["All limits have room."]);
     see(&daemon, "models", "eve", &["could not check", "add size=…"]);
+    daemon.ask(&["check", "models", "/", "user=eve", "size=s", "model=small"]).ok();
     see(&daemon, "models", "user=eve size=s", &["All limits have room."]);
 
     let usage = |api, who| daemon.admin_command(&["usage", api, who]).ok().stdout;

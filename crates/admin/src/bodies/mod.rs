@@ -56,7 +56,7 @@ pub use tollkeeper_service::observe::activity::{
     Forecast, IdleGuard, Lookback, MemoryReport, Rates,
 };
 pub use tollkeeper_service::{ClusterStatus, NewCluster, Promotion, SnapshotReport};
-pub use top::{LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport};
+pub use top::{AnswerReport, LimitLoad, NodeRow, OffenderRow, TopQuery, TopReport, WayRow};
 
 /// An identity or a principal is recorded.
 #[derive(Serialize, Deserialize)]

@@ -1,7 +1,9 @@
 //! The busiest limits and customers.
 
 use serde::{Deserialize, Serialize};
-use tollkeeper_service::observe::activity::{DiskReport, Load, Lookback, MemoryReport, Rates};
+use tollkeeper_service::observe::activity::{
+    AnswerWay, DiskReport, DurationRange, Load, Lookback, MemoryReport, NodeProfile, Rates,
+};
 
 /// What a report is about.
 #[derive(Default, Serialize, Deserialize)]
@@ -38,6 +40,36 @@ pub struct TopReport {
     /// Answers from memory. `None` unless this is a cluster whose policy has them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<MemoryReport>,
+    /// How fast answers are, and which ways they take. An older release does not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub answers: Option<AnswerReport>,
+    /// The version of a node that runs alone, and how full it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub alone: Option<NodeProfile>,
+}
+
+/// The answers of all nodes in the last ten seconds.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct AnswerReport {
+    /// The median time from reading a request to deciding it. `None` if there was no request.
+    pub p50: Option<DurationRange>,
+    /// The 99th percentile of that time.
+    pub p99: Option<DurationRange>,
+    /// The leader's median time for a log entry, since its start.
+    pub commit_p50_ns: Option<u64>,
+    /// The ways that checks have taken.
+    pub ways: Vec<WayRow>,
+    /// The nodes that these figures lack, because they are silent or run an older release.
+    pub without: Vec<u64>,
+}
+
+/// One way to an answer.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct WayRow {
+    /// The way.
+    pub way: AnswerWay,
+    /// The checks that take it in a second.
+    pub checks: f32,
 }
 
 /// A limit, and how busy it is.
@@ -92,4 +124,11 @@ pub struct NodeRow {
     pub clock_offset_ms: Option<f64>,
     /// Its disk.
     pub disk: Option<DiskReport>,
+    /// The number of its counters, which nodes of all releases tell.
+    pub keys: Option<u64>,
+    /// Its version, and how full it is.
+    pub profile: Option<NodeProfile>,
+    /// Whether it has no profile because it runs an older release.
+    #[serde(default)]
+    pub is_older: bool,
 }

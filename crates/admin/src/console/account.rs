@@ -29,7 +29,8 @@ pub(super) fn tier(loaded: &LoadedPolicy, api: &Handle, account: &str) -> Option
     Account::from(loaded.identities.find(&accounts, account.as_bytes())?).tier
 }
 
-fn identity_indexes<'l>(loaded: &'l LoadedPolicy, api: &str) -> Vec<&'l IdentityIndex> {
+/// The indexes with the keys of an API.
+pub(super) fn identity_indexes<'l>(loaded: &'l LoadedPolicy, api: &str) -> Vec<&'l IdentityIndex> {
     let mut identity_indexes = loaded.identities.identity_indexes();
     identity_indexes.retain(|identity_index| {
         *identity_index.api == *api && !is_about_accounts(&identity_index.attribute)

@@ -1,12 +1,13 @@
 //! The page of the cluster: who leads, and how each node is doing.
 
 use maud::{Markup, html};
+use tollkeeper_service::observe::activity::NodeProfile;
 
 use crate::bodies::{NodeRow, TopReport};
-use crate::words::grouped;
+use crate::words::{bytes, grouped};
 
 use super::Visit;
-use super::parts::{figure, memory, prose, time, trouble};
+use super::parts::{figure, gauge, memory, prose, time, trouble};
 
 pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
     let service = &visit.port.service;
@@ -24,7 +25,7 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
                 (figure("plain", "Counters", &grouped(service.state().table().usage().keys), ""))
             }
             (memory(top))
-            section .card {
+            section #nodes .card {
                 table {
                     thead {
                         tr { th .wide { "Node" } @for name in NodeRow::STATS { th { (name) } } }
@@ -32,12 +33,18 @@ pub(super) fn page(visit: &Visit<'_>, top: &TopReport) -> Markup {
                     tbody { @for node in &top.nodes { (row(node, top)) } }
                 }
             }
+            div .thirds {
+                @for node in &top.nodes { (fullness_of_member(node)) }
+            }
             p .muted {
                 "As node " (service.peers().node()) " sees it, at " (time(service.now().utc))
                 " by the cluster's clock. "
                 "Under load, a node may seem behind by the entries of one second."
             }
         } @else {
+            @if let Some(own) = &top.alone {
+                (fullness(&format!("This node runs version {}", own.version), own))
+            }
             p .card.empty {
                 (prose("This node runs alone. To keep counting when a machine dies, start three nodes with `serve --cluster`."))
             }
@@ -60,6 +67,45 @@ fn row(node: &NodeRow, top: &TopReport) -> Markup {
             }
             @for (name, stat) in NodeRow::STATS.iter().zip(node.stats()) {
                 td data-label=(name) { (stat) }
+            }
+        }
+    }
+}
+
+fn fullness_of_member(node: &NodeRow) -> Markup {
+    let title = format!("Node {}", node.node);
+    if let Some(profile) = &node.profile {
+        return fullness(&title, profile);
+    }
+
+    html! {
+        section .card {
+            h3 { (title) }
+            p .empty {
+                @if node.is_older {
+                    (prose("It runs an older release. Ask it with `tollkeeper status`."))
+                } @else {
+                    "It has not said how full it is."
+                }
+            }
+        }
+    }
+}
+
+fn fullness(title: &str, profile: &NodeProfile) -> Markup {
+    html! {
+        section .card.stack {
+            div .heading { h3 { (title) } span { (profile.percent_full()) "% full" } }
+            (gauge(profile.percent_full()))
+            dl {
+                div .heading {
+                    dt { "Memory for state" }
+                    dd { (bytes(profile.state_bytes)) " of " (bytes(profile.state_bytes_max)) }
+                }
+                div .heading {
+                    dt { "Counters" }
+                    dd { (grouped(profile.keys)) " of " (grouped(profile.keys_max)) }
+                }
             }
         }
     }

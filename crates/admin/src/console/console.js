@@ -4,6 +4,7 @@
 const REFRESH_MS = 2000;
 const ANSWER_MS_MAX = 10000;
 const TOAST_MS = 6000;
+const TYPING_PAUSE_MS = 150;
 
 const $ = (selector) => document.querySelector(selector);
 const [main, failure, dialog] = [$("main"), $("#failure"), $("dialog")];
@@ -61,6 +62,7 @@ function update(parent, wanted) {
 let timer;
 let latest = 0;
 let isNewPage = true;
+let needsToken = false;
 
 async function refresh() {
   clearTimeout(timer);
@@ -68,11 +70,12 @@ async function refresh() {
   const answer = await post("v1/console", address()).catch((error) => error);
   if (turn !== latest) return;
   const hasFailed = answer instanceof Error;
-  if (isNewPage || answer.cause === 401) main.replaceChildren();
+  needsToken = answer.cause === 401;
+  if (isNewPage || needsToken) main.replaceChildren();
   failure.hidden = !hasFailed;
   main.classList.toggle("stale", hasFailed);
   // Do not ask again: each wrong token slows down all clients at this address.
-  if (answer.cause === 401) return askForToken();
+  if (needsToken) return askForToken();
   if (hasFailed) failure.textContent = `${answer.message}.${main.firstChild ? " The figures below are old." : ""}`;
   else show(parse(answer));
   timer = setTimeout(() => document.hidden || refresh(), REFRESH_MS);
@@ -96,6 +99,7 @@ function open() {
     link.setAttribute("aria-current", link.hash === `#${address().page}` && "page");
   }
   $("#account").textContent = sessionStorage.token ? "Sign out" : "Sign in";
+  $("#search").form.reset();
   main.focus({ preventScroll: true });
   scrollTo(0, 0);
   isNewPage = true;
@@ -143,6 +147,38 @@ addEventListener("submit", (event) => {
   sessionStorage.token = fields.token.trim();
   dialog.close();
   open();
+});
+
+const suggestionsOf = (element) => element.closest("form")?.querySelector(".suggestions");
+let typingTimer;
+
+async function suggest(input) {
+  const who = input.value;
+  // The page itself reports a node that does not answer.
+  const answer = who && !needsToken ? await post("v1/console", { page: "suggestions", who }).catch(() => "") : "";
+  if (input.value === who) suggestionsOf(input).replaceChildren(parse(answer));
+}
+
+addEventListener("input", ({ target }) => {
+  if (!suggestionsOf(target)) return;
+  clearTimeout(typingTimer);
+  typingTimer = setTimeout(suggest, TYPING_PAUSE_MS, target);
+});
+addEventListener("reset", ({ target }) => suggestionsOf(target)?.replaceChildren());
+// Safari gives a clicked link no focus, so the list would close before the click.
+addEventListener("mousedown", (event) => event.target.closest(".suggestions") && event.preventDefault());
+addEventListener("keydown", (event) => {
+  const list = suggestionsOf(event.target);
+  if (!list) return;
+  const stops = [...list.parentNode.querySelectorAll("input, a")];
+  if (event.key === "Escape") {
+    stops[0].focus();
+    list.replaceChildren();
+  }
+  const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
+  if (!step) return;
+  event.preventDefault();
+  stops.at((stops.indexOf(event.target) + step) % stops.length).focus();
 });
 
 // A control with a name, outside of forms, changes that field of the address.

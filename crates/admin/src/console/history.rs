@@ -263,10 +263,10 @@ pub(super) async fn of_customer(
     visit: &Visit<'_>,
     api: &Handle,
     attributes: Map<String, Value>,
-) -> Page {
+) -> Result<CustomerHistory, HttpError> {
     let query = HistoryQuery { api: api.api().to_owned(), attributes, ..HistoryQuery::default() };
     let Ok(scope) = Scope::new(visit.port, visit.request, &query) else {
-        return Ok(Markup::default());
+        return Ok(CustomerHistory::default());
     };
 
     let service = Arc::clone(&visit.port.service);
@@ -284,7 +284,7 @@ pub(super) async fn of_customer(
     denial_spans.cold_sort_by_key(|span| core::cmp::Reverse(span.last));
     let denials = denial_spans.iter().map(|span| (span.id.hour, span.id.denier, span.count));
 
-    Ok(html! {
+    let cards = html! {
         div #totals .halves hidden[keys.is_empty()] {
             @for rows in keys.iter().take(CHARTS_MAX) { (totals_chart(rows)) }
         }
@@ -305,7 +305,15 @@ pub(super) async fn of_customer(
                 code { "tollkeeper history denials" } " shows all."
             }
         }
-    })
+    };
+    Ok(CustomerHistory { cards, has_entries: !totals.is_empty() || !denial_spans.is_empty() })
+}
+
+/// What the history has about one customer.
+#[derive(Default)]
+pub(super) struct CustomerHistory {
+    pub(super) cards: Markup,
+    pub(super) has_entries: bool,
 }
 
 /// The denials of all customers in a period.

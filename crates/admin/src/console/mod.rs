@@ -8,6 +8,8 @@
 
 mod overview;
 
+mod answers;
+
 mod limits;
 mod liveness;
 
@@ -16,6 +18,8 @@ mod subject;
 mod counter;
 
 mod search;
+mod suggestions;
+mod traces;
 
 mod verdict;
 
@@ -111,6 +115,7 @@ pub(super) async fn page(port: &AdminPort, request: HttpRequest) -> HttpResult {
         "overview" => overview::page(&visit, &visit.top().await?).await?,
         "limits" => limits::page(&visit, &visit.top().await?).await?,
         "subject" => subject::page(&visit).await?,
+        "suggestions" => suggestions::list(&visit).await?,
         "keys" => account::asked_keys(&visit).await?,
         "policy" => return policy::page(&visit).await,
         "explain" => policy::explain(&visit)?,
@@ -144,6 +149,7 @@ pub(super) async fn frame(_: &AdminPort, _: HttpRequest) -> HttpResult {
                         input #search type="search" name="who" aria-label="Find a subject"
                             placeholder="Find a subject" autocomplete="off" autocapitalize="off";
                         kbd aria-hidden="true" { "/" }
+                        div .suggestions aria-live="polite" {}
                     }
                     button #account .quiet { "Sign in" }
                 }

@@ -10,7 +10,7 @@ use super::charts::round_up;
 use super::history::{self, PERIODS, Period};
 use super::liveness::Doubts;
 use super::parts::{figure, memory, offenders, overrides, trouble};
-use super::{Page, Visit};
+use super::{Page, Visit, answers};
 
 /// The most offenders in each list. The page of a limit shows more.
 const OFFENDERS_MAX: usize = 6;
@@ -50,6 +50,7 @@ fn present(visit: &Visit<'_>, top: &TopReport, doubts: &Doubts) -> Markup {
             }
             (chart(&top.history))
         }
+        @if let Some(report) = &top.answers { (answers::cards(report)) }
         (memory(top))
         (offenders(visit, top, OFFENDERS_MAX))
         (overrides(visit, &[], &|_| true))

@@ -8,16 +8,19 @@ use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::time::Now;
 use tollkeeper_frontends::http::check_request::CheckRequest;
 use tollkeeper_frontends::http::json::Fields;
+use tollkeeper_frontends::http::response::HttpError;
 use tollkeeper_policy::{
     ACCOUNT, CounterUsage, HASH, Handle, Mode, Request, Role, Scratch, SlotUse, parse_hash,
 };
 use tollkeeper_service::LoadedPolicy;
 use tollkeeper_service::observe::activity::{Lookback, Offender, Ranking};
 
+use crate::bodies::IdentityReport;
 use crate::top::visible;
 
 use super::Visit;
 use super::parts::attributes;
+use super::traces::{RECORDS_MAX, Traces, among_keys, has_billing};
 
 /// A search stops reading counters after so many. It has read those of the likeliest APIs then.
 const COUNTERS_MAX: usize = 5000;
@@ -44,10 +47,16 @@ pub(super) struct Signs {
     would_deny: u64,
     /// Of the fullest counter. `None` if none is in use.
     percent_used: Option<u8>,
-    is_recorded: bool,
+    /// Whether it has an account, an override, credits or totals.
+    records: Traces,
 }
 
 impl Signs {
+    pub(super) fn traces(&self) -> Traces {
+        let is_active = self.has_denials() || self.would_deny > 0 || self.percent_used.is_some();
+        if is_active { Traces::Found } else { self.records }
+    }
+
     pub(super) fn has_denials(&self) -> bool {
         self.is_denied_now || self.denials_of_minute > 0 || self.denials_of_hour > 0
     }
@@ -61,7 +70,7 @@ pub(super) fn main_attribute(api: &Handle) -> &str {
 }
 
 /// The attributes that may name a customer.
-fn names(api: &Handle) -> impl Iterator<Item = &str> {
+pub(super) fn names(api: &Handle) -> impl Iterator<Item = &str> {
     let slots = api.slots().iter().filter(|slot| slot.slot_use != SlotUse::Route);
     slots.map(|slot| &*slot.name).filter(|name| *name != "tier")
 }
@@ -90,7 +99,7 @@ pub(super) async fn search<'a>(
     loaded: &LoadedPolicy,
     apis: &[&'a Handle],
     who: &str,
-) -> Vec<Guess<'a>> {
+) -> Result<Vec<Guess<'a>>, HttpError> {
     let service = &visit.port.service;
     let denied = |span| service.surveys().offenders(span, Ranking::Denied, None);
     let (minute, hour) = tokio::join!(denied(Lookback::Minute), denied(Lookback::Hour));
@@ -125,8 +134,29 @@ pub(super) async fn search<'a>(
         let (signs, offenders) = search.look(api, &typed).unwrap_or_default();
         guesses.push(Guess { api, typed, signs, offenders });
     }
+    find_accounts(visit, &mut guesses).await?;
     guesses.cold_sort_by_key(|guess| core::cmp::Reverse(guess.signs));
-    guesses
+    Ok(guesses)
+}
+
+/// If a name has no trace so far, looks for keys that belong to an account of that name.
+async fn find_accounts(visit: &Visit<'_>, guesses: &mut [Guess<'_>]) -> Result<(), HttpError> {
+    if guesses.iter().any(|guess| guess.signs.traces() == Traces::Found) {
+        return Ok(());
+    }
+
+    let mut left = RECORDS_MAX;
+    for guess in guesses.iter_mut().filter(|guess| has_accounts(guess.api)) {
+        let Some(Value::String(account)) = guess.typed.get(ACCOUNT).cloned() else { continue };
+        let loaded = visit.port.service.loaded_arc();
+        let api = guess.api.api().to_owned();
+        let search = visit
+            .port
+            .searching
+            .run(move || (among_keys(&loaded, &api, &account, &mut left), left));
+        (guess.signs.records, left) = search.await?;
+    }
+    Ok(())
 }
 
 /// Whether an operator may name a customer of the API by this attribute.
@@ -168,10 +198,14 @@ impl Search<'_> {
             let rule = |request: &Request<'_>| api.denying_rules(request, &context).all;
             let own_rule = rule(&prepared.request());
             signs.is_denied_now = own_rule.is_some() && own_rule != rule(&Request::default());
-            signs.is_recorded = own.account.as_ref().is_some_and(|account| {
+            let is_recorded = own.account.as_ref().is_some_and(|account| {
                 !typed.contains_key(ACCOUNT)
                     || super::account::tier(self.loaded, api, account).is_some()
+                    || !IdentityReport::of_account(self.loaded, api.api(), account).is_empty()
             });
+            if is_recorded {
+                signs.records = Traces::Found;
+            }
             self.read_counters(api, own.uses, now, &mut signs, &mut keys)?;
         }
 
@@ -209,6 +243,13 @@ impl Search<'_> {
             };
             keys.insert(charge.key.short());
             let Some(reading) = reading else { continue };
+
+            let overrides = self.loaded.context(now).overrides;
+            let for_all = overrides.and_then(|all| all.find_for_all(limit.id, now.utc));
+            let has_override = found.overridden.is_some() && found.overridden != for_all;
+            if has_override || has_billing(service, limit, charge.key, &reading) {
+                signs.records = Traces::Found;
+            }
 
             // Write-offs and a quota of 0 concern every name that one may type, so they are no
             // signs.

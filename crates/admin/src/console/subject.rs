@@ -21,8 +21,9 @@ use super::parts::{key_text, offender, overrides, prose};
 use super::search::{
     Guess, Signs, certain_denials, has_accounts, main_attribute, readings, search, subject_fields,
 };
+use super::traces::Traces;
 use super::verdict::{Unchecked, unchecked, verdict};
-use super::{Page, Visit, account, credits, history};
+use super::{Page, Visit, account, credits, history, suggestions};
 
 /// The most APIs that the help lists, and the most links in other lists.
 const APIS_MAX: usize = 12;
@@ -47,7 +48,7 @@ pub(super) async fn page(visit: &Visit<'_>) -> Page {
         return Ok(help(&apis));
     };
 
-    let mut others = search(visit, &loaded, &apis, who).await;
+    let mut others = search(visit, &loaded, &apis, who).await?;
     let best = others.iter().position(|guess| named.is_none_or(|api| api.api() == guess.api.api()));
     let guess = best.map(|at| others.remove(at)).unwrap_or_else(|| {
         let api = named.unwrap_or(first);
@@ -67,7 +68,6 @@ pub(super) async fn page(visit: &Visit<'_>) -> Page {
         }
     };
 
-    others.retain(|other| other.signs.has_denials());
     match found(visit, &loaded, guess, &others, &choice).await {
         // The operator may have meant another API.
         Err(error) if error.report.code == "BAD_ATTRIBUTE" => Ok(html! {
@@ -87,6 +87,7 @@ fn address_of(api: &Handle, who: &str) -> String {
 
 /// Leads to the other APIs and attributes under which the customer is denied.
 fn elsewhere(others: &[Guess<'_>]) -> Markup {
+    let others: Vec<_> = others.iter().filter(|other| other.signs.has_denials()).collect();
     html! {
         p #elsewhere .notice.warn hidden[others.is_empty()] {
             strong { "Denied elsewhere:" }
@@ -105,10 +106,11 @@ fn help(apis: &[&Handle]) -> Markup {
             p { "See what one customer has used, why they are denied, and until when." }
             form .row data-go="subject" {
                 label {
-                    "Attributes, or a hash from a list of offenders" input name="who" required
-                        autocapitalize="off";
+                    "A name, attributes, or the hash of an offender" input name="who" required
+                        autocomplete="off" autocapitalize="off";
                 }
                 button { "Look up" }
+                output .suggestions {}
             }
             dl .settings {
                 @for api in apis.iter().take(APIS_MAX) {
@@ -217,7 +219,7 @@ fn is_for_subject(
 async fn found(
     visit: &Visit<'_>,
     loaded: &LoadedPolicy,
-    Guess { api, typed, offenders, .. }: Guess<'_>,
+    Guess { api, typed, offenders, signs }: Guess<'_>,
     others: &[Guess<'_>],
     choice: &Markup,
 ) -> Page {
@@ -225,13 +227,8 @@ async fn found(
     let is_hashed = typed.contains_key(HASH);
     let named_account = typed.get(ACCOUNT).and_then(Value::as_str).filter(|_| has_accounts(api));
     if let Some(account) = named_account.filter(|_| !api.reads_account()) {
-        return Ok(html! {
-            div .heading { h1 { (title) } (choice) }
-            p .muted {
-                "No limit of this API counts by account. Look up a key to see its counters."
-            }
-            (account::card(visit, loaded, api, account).await?)
-        });
+        let card = account::card(visit, loaded, api, account).await?;
+        return Ok(account_without_counters(&title, choice, &card));
     }
 
     let asks_tier = !is_hashed && !typed.contains_key("tier") && api.slot("tier").is_some();
@@ -253,31 +250,44 @@ async fn found(
     let all_denials = enforced_denials(api, &usage, denials.iter().chain(&wider));
     let unchecked =
         unchecked(&usage, |counter| unnamed_attribute(api, counter, &typed, account.as_deref()));
-    let card = match &account {
-        Some(account) => account::card(visit, loaded, api, account).await?,
-        None => Markup::default(),
-    };
     let is_meant =
         |set: &OverrideRecord| set.api == api.api() && is_for_subject(set, loaded, &usage, &hashes);
+
+    let history = history::of_customer(visit, api, typed.clone()).await?;
+    let likely = likely_overrides(loaded, api, &usage.limits, &hashes);
+    let traces = if history.has_entries || !seen.is_empty() {
+        Traces::Found
+    } else {
+        others.iter().map(|other| other.signs.traces()).fold(signs.traces(), Traces::max)
+    };
 
     Ok(html! {
         div .heading {
             h1 { (title) }
             div .row { (tiers(api, &usage, asks_tier)) (choice) }
         }
-        (verdict(visit, &usage, all_denials, &unchecked))
+        (verdict(visit, &usage, all_denials, &unchecked, traces))
+        @if traces != Traces::Found { (suggestions::similar(visit).await?) }
         (elsewhere(others))
-        (card)
+        @if let Some(account) = &account { (account::card(visit, loaded, api, account).await?) }
         (wider_card(visit, api, &wider))
         (counter_cards(visit, api, &subject, &counters, &denials))
         (credits::statements(visit, loaded, api, &subject).await?)
-        (history::of_customer(visit, api, typed.clone()).await?)
-        (overrides(visit, &likely_overrides(loaded, api, &usage.limits, &hashes), &is_meant))
+        (history.cards)
+        (overrides(visit, &likely, &is_meant))
         (unchecked_card(&unchecked))
         @if counters.len().max(unchecked.len()) > COUNTERS_MAX {
             p .muted { code { "tollkeeper usage" } " shows more." }
         }
     })
+}
+
+fn account_without_counters(title: &str, choice: &Markup, card: &Markup) -> Markup {
+    html! {
+        div .heading { h1 { (title) } (choice) }
+        p .muted { "No limit of this API counts by account. Look up a key to see its counters." }
+        (card)
+    }
 }
 
 /// The subject's usage and its account. With `asks_tier`, the usage is for the tier that the

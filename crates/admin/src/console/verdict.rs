@@ -1,5 +1,5 @@
 //! The first sentence about a subject. It says that there is headroom only if the page has looked
-//! at everything that can deny.
+//! at everything that can deny, and has found a trace of the subject.
 
 use maud::{Markup, html};
 use tollkeeper_engine::time::Nanos;
@@ -11,6 +11,9 @@ use crate::words::{duration, grouped};
 use super::Visit;
 use super::amounts::{amount, quota_of};
 use super::parts::time;
+use super::traces::Traces;
+
+const NO_TRACE: &str = "No usage or record of this name was found.";
 
 /// Something that may deny the subject, and why the page cannot tell.
 pub(super) struct Unchecked {
@@ -53,6 +56,7 @@ pub(super) fn verdict(
     usage: &UsageReport,
     denials: u64,
     unchecked: &[Unchecked],
+    traces: Traces,
 ) -> Markup {
     let denying =
         usage.limits.iter().filter(|limit| limit.kind != "cap" && limit.mode == "enforce");
@@ -73,6 +77,7 @@ pub(super) fn verdict(
             p #verdict .notice.bad {
                 strong { "Denied by " (limit.limit) "." }
                 " " (wait(visit, limit)) (chain(&usage.limits, limit))
+                @if traces == Traces::Absent { " " (NO_TRACE) }
             }
         } @else if denials > 0 {
             p #verdict .notice.warn {
@@ -90,6 +95,8 @@ pub(super) fn verdict(
                 strong { "No denial was found," }
                 " but the page could not check everything: see the list below."
             }
+        } @else if traces != Traces::Found {
+            (without_traces(traces))
         } @else if usage.limits.is_empty() {
             p #verdict .notice.good { strong { "No limit applies." } }
         } @else if let Some((used_up, payer)) = paying_fallback(usage) {
@@ -103,6 +110,20 @@ pub(super) fn verdict(
                     "All limits have room"
                     @if let Some(tier) = &usage.tier { " in the tier " (tier) } "."
                 }
+            }
+        }
+    }
+}
+
+fn without_traces(traces: Traces) -> Markup {
+    html! {
+        p #verdict .notice.warn {
+            @if traces == Traces::Absent {
+                strong { (NO_TRACE) }
+                " Check its spelling and case. If it is right, the customer has all units left."
+            } @else {
+                strong { "No recent usage was found." }
+                " There are too many keys to tell at once whether this account has one."
             }
         }
     }

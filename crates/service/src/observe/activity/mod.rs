@@ -4,6 +4,7 @@
 //! | file | question |
 //! | --- | --- |
 //! | `traffic` | How many checks are there, and for which limits? |
+//! | `answers` | How fast are they answered, and by which ways? |
 //! | `offenders`, `summary` | Who is denied most, and who is nearest to a quota? |
 //! | `forecast` | When will a subject run out? |
 //! | `forward_auth` | Do the settings for proxies fit the policy? |
@@ -19,6 +20,8 @@
 //! node sends the others a [`PeerRequest`], and adds up their answers.
 
 mod traffic;
+
+mod answers;
 
 mod offenders;
 
@@ -56,6 +59,7 @@ use tollkeeper_engine::time::{Nanos, SECOND, Timestamp};
 use crate::observe::denial_spans::{HistoryAnswer, StoreQuery};
 use crate::{RedisNode, lock};
 
+pub use answers::{AnswerWay, DurationRange, RecentAnswers};
 pub use api_alarms::ApiAlarm;
 pub use dropped_costs::GatewayCheck;
 pub use forecast::Forecast;
@@ -75,6 +79,7 @@ pub use traffic::{HISTORY_SECONDS, MemoryUse, Rates};
 pub struct Activity {
     offenders: offenders::Offenders,
     traffic: Mutex<traffic::Traffic>,
+    answers: Mutex<answers::AnswerSamples>,
     forecasts: Mutex<forecast::Forecasts>,
     pub(super) liveness: liveness::Liveness,
     api_alarms: Mutex<api_alarms::ApiAlarms>,
@@ -103,6 +108,8 @@ pub enum PeerRequest {
     History(Box<StoreQuery>),
     /// Which limits and rules have not applied there?
     Liveness,
+    /// Which version does it run, how full is it, and how does it answer?
+    Details,
 }
 
 /// The answer to a [`PeerRequest`].
@@ -122,6 +129,43 @@ pub enum Answer {
     History(HistoryAnswer),
     /// Which limits and rules have not applied there.
     Liveness(Vec<ApiLiveness>),
+    /// Its version, how full it is, and how it answers.
+    Details(NodeDetails),
+}
+
+/// What a node tells beside its [`NodeReport`], from release 0.5.0 on.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NodeDetails {
+    /// Its version, and how full it is.
+    pub profile: NodeProfile,
+    /// Its answers of the last seconds.
+    pub answers: RecentAnswers,
+    /// The median time from proposing a log entry to applying it. `None` if it has never led.
+    pub commit_p50_nanos: Option<u64>,
+}
+
+/// Which version a node runs, and how full it is.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct NodeProfile {
+    /// The version of its program.
+    pub version: String,
+    /// The memory that its counters and other state take.
+    pub state_bytes: u64,
+    /// From here on, only limits within their reserves get new keys.
+    pub state_bytes_max: u64,
+    /// The number of its counters.
+    pub keys: u64,
+    /// The most counters that its table takes.
+    pub keys_max: u64,
+}
+
+impl NodeProfile {
+    /// How full the node is, by its memory or by its counters, whichever is nearer to its maximum.
+    pub fn percent_full(&self) -> u64 {
+        let of_memory = self.state_bytes.saturating_mul(100).checked_div(self.state_bytes_max);
+        let of_keys = self.keys.saturating_mul(100).checked_div(self.keys_max);
+        of_memory.max(of_keys).unwrap_or_default()
+    }
 }
 
 /// How much memory a node has for the state, in bytes that all nodes count alike.

@@ -9,7 +9,11 @@ use tollkeeper_engine::time::SECOND;
 use crate::observe::denial_spans::HistoryAnswer;
 use crate::{OutcomeCounts, Service, lock};
 
-use super::{Activity, Answer, ApiLiveness, Load, NodeReport, PeerRequest, Ranking, trouble};
+use super::answers::AnswerSample;
+use super::{
+    Activity, Answer, ApiLiveness, Load, NodeDetails, NodeProfile, NodeReport, PeerRequest,
+    Ranking, trouble,
+};
 
 // An answer to a node of an older release may have 16 KiB. These maxima keep it below.
 const LOADS_MAX: usize = 700;
@@ -34,6 +38,9 @@ impl Monitor<'_> {
             &self.service.policy.load().policy,
             uptime,
         );
+        let sample = AnswerSample::take(self.service);
+        lock(&self.activity.answers).push(sample);
+
         self.activity.offenders.collect(uptime.get() / SECOND);
         self.service.sampler().renew_samples();
     }
@@ -60,6 +67,7 @@ impl Monitor<'_> {
             PeerRequest::MemoryUse => Answer::MemoryUse(lock(&self.activity.traffic).memory_use()),
             PeerRequest::Budget => Answer::Budget(self.service.memory().own_budget()),
             PeerRequest::Liveness => Answer::Liveness(self.short_liveness()),
+            PeerRequest::Details => Answer::Details(self.details()),
             PeerRequest::Report => Answer::Report(self.report()),
             PeerRequest::Offenders(lookback, ranking, limit) => {
                 Answer::Offenders(offenders.summary(lookback, ranking).top(limit.map(LimitId)))
@@ -101,6 +109,22 @@ impl Monitor<'_> {
             loads.truncate(LOADS_MAX);
         }
         NodeReport { history, loads, trouble, disk }
+    }
+
+    fn details(self) -> NodeDetails {
+        let memory = self.service.memory().stats();
+        let table = self.service.state.table().usage();
+        let profile = NodeProfile {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            state_bytes: memory.used,
+            state_bytes_max: memory.max,
+            keys: table.keys,
+            keys_max: table.keys_max,
+        };
+
+        let cluster = self.service.peers().stats().filter(|stats| stats.log.commits > 0);
+        let commit_p50_nanos = cluster.map(|stats| (stats.log.commit_seconds.p50 * 1e9) as u64);
+        NodeDetails { profile, answers: lock(&self.activity.answers).recent(), commit_p50_nanos }
     }
 
     fn short_liveness(self) -> Vec<ApiLiveness> {

@@ -11,8 +11,8 @@ use crate::{Core, RedisLimiter};
 
 use super::monitor::Monitor;
 use super::{
-    Answer, ApiLiveness, Lookback, MemoryReport, MemoryUse, NodeReport, Offender, PeerRequest,
-    Ranking, TopList,
+    Answer, ApiLiveness, Lookback, MemoryReport, MemoryUse, NodeDetails, NodeReport, Offender,
+    PeerRequest, Ranking, TopList,
 };
 
 /// How long a query waits for the store of denials of a node.
@@ -73,6 +73,16 @@ impl Surveys<'_> {
             _ => None,
         });
         Survey { found: reports.collect(), silent }
+    }
+
+    /// The details of each node, by its number. A node of an older release does not answer.
+    pub async fn details(self) -> BTreeMap<u64, NodeDetails> {
+        let answers = self.ask_all(PeerRequest::Details).await.found;
+        let details = answers.into_iter().filter_map(|(node, answer)| match answer {
+            Answer::Details(details) => Some((node, details)),
+            _ => None,
+        });
+        details.collect()
     }
 
     /// For each API, what all nodes agree on that have had its checks. A node of an older release

@@ -14,7 +14,7 @@ use crate::{OutcomeCounts, RedisLimiter, RedisState};
 pub const HISTORY_SECONDS: usize = 180;
 
 /// The load of a limit is the average of this many seconds.
-const LOAD_SECONDS: usize = 10;
+pub(super) const LOAD_SECONDS: usize = 10;
 
 /// Checks a second, by what became of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -127,13 +127,7 @@ impl Traffic {
         uptime: Nanos,
     ) {
         let from_memory = cells.memory_answers_of_all();
-        let inline = limit_counts(cells, LimitId::INLINE);
-        let checks = |outcome| cells.checks_of_all(outcome);
-        let mut all = OutcomeCounts {
-            allowed: checks(OutcomeLabel::Allow) + checks(OutcomeLabel::Unmatched) + inline.allowed,
-            denied: checks(OutcomeLabel::Deny) + inline.denied,
-            undecided: checks(OutcomeLabel::Unavailable) + checks(OutcomeLabel::Error),
-        };
+        let mut all = check_counts(cells);
 
         let mut limits = BTreeMap::new();
         for limit in policy.limits() {
@@ -193,6 +187,17 @@ impl Traffic {
             }
         }
         sum
+    }
+}
+
+/// All checks since the start, except those of Redis limiters.
+pub(super) fn check_counts(cells: &Cells) -> OutcomeCounts {
+    let inline = limit_counts(cells, LimitId::INLINE);
+    let checks = |outcome| cells.checks_of_all(outcome);
+    OutcomeCounts {
+        allowed: checks(OutcomeLabel::Allow) + checks(OutcomeLabel::Unmatched) + inline.allowed,
+        denied: checks(OutcomeLabel::Deny) + inline.denied,
+        undecided: checks(OutcomeLabel::Unavailable) + checks(OutcomeLabel::Error),
     }
 }
 

@@ -1,0 +1,242 @@
+//! Suggests customers from the start of a name, to admins only.
+//!
+//! Counters have no names. So names come from offenders, overrides, accounts and totals. None of
+//! these is sorted by name, so a search reads a bounded number of each, on another thread.
+
+use core::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use maud::{Markup, html};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use tollkeeper_engine::totals::PAGES;
+use tollkeeper_frontends::http::response::HttpError;
+use tollkeeper_policy::{ACCOUNT, Handle, Origin, Rights, is_transition, name_attributes};
+use tollkeeper_service::observe::activity::{Lookback, Offender, Ranking};
+use tollkeeper_service::{LoadedPolicy, Service};
+
+use super::search::{has_accounts, names};
+use super::traces::RECORDS_MAX;
+use super::{Page, Visit};
+
+/// The most suggestions.
+const SUGGESTIONS_MAX: usize = 8;
+
+/// A similar name may differ from what was typed in so many characters at its end.
+const MISTYPED_MAX: usize = 2;
+
+/// But it must share so many at its start.
+const SHARED_MIN: usize = 3;
+
+/// An attribute with one of these words in its name is taken for a secret, even in `log_attrs`.
+const SECRET_WORDS: [&str; 9] = [
+    "key",
+    "token",
+    "secret",
+    "password",
+    "session",
+    "cookie",
+    "authorization",
+    "bearer",
+    "credential",
+];
+
+/// The list under the search field.
+pub(super) async fn list(visit: &Visit<'_>) -> Page {
+    let found = NameSearch::new(&visit.query.who).run(visit).await?;
+    Ok(html! {
+        @for suggestion in &found.best { (suggestion.link()) }
+        @if found.is_partial {
+            p .muted { "There are too many customers to search all. A whole name always works." }
+        }
+    })
+}
+
+/// Offers names that are like one which was not found.
+pub(super) async fn similar(visit: &Visit<'_>) -> Page {
+    let mut search = NameSearch::new(&visit.query.who);
+    let typed = search.start.len();
+    search.shared_min = typed.saturating_sub(MISTYPED_MAX).max(SHARED_MIN).min(typed);
+
+    let found = search.run(visit).await?;
+    Ok(html! {
+        @if !found.best.is_empty() {
+            p #similar .card.row {
+                strong { "Similar names" }
+                @for suggestion in &found.best { (suggestion.link()) }
+            }
+        }
+    })
+}
+
+/// The best suggestion sorts first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Suggestion {
+    /// How many characters at its start were typed.
+    shared: Reverse<usize>,
+    value: String,
+    attribute: String,
+}
+
+impl Suggestion {
+    fn link(&self) -> Markup {
+        let who = format!("{}={}", self.attribute, self.value);
+        html! { a .name href={ "#subject?who=" (utf8_percent_encode(&who, NON_ALPHANUMERIC)) } { (who) } }
+    }
+}
+
+#[derive(Default)]
+struct NameSearch {
+    /// The attribute, if one was typed.
+    attribute: Option<String>,
+    /// The start of the value, in lower case.
+    start: Vec<char>,
+    /// How many of these characters a name must have.
+    shared_min: usize,
+    /// The attributes that may be suggested, for each API that the visitor may use.
+    public: BTreeMap<String, Vec<String>>,
+    best: BTreeSet<Suggestion>,
+    /// Whether some records were not read.
+    is_partial: bool,
+}
+
+impl NameSearch {
+    fn new(typed: &str) -> Self {
+        let (attribute, value) = match typed.split_once('=') {
+            Some((attribute, value)) => (Some(attribute.trim().to_owned()), value),
+            None => (None, typed),
+        };
+        let start: Vec<char> = value.trim().chars().flat_map(char::to_lowercase).collect();
+        Self { attribute, shared_min: start.len(), start, ..Self::default() }
+    }
+
+    async fn run(mut self, visit: &Visit<'_>) -> Result<Self, HttpError> {
+        if !visit.may(Rights::ADMIN) || self.start.is_empty() {
+            return Ok(self);
+        }
+
+        let service = Arc::clone(&visit.port.service);
+        let loaded = service.loaded_arc();
+        let apis = loaded.policy.handles().iter().filter(|handle| handle.class().is_none());
+        for api in apis.filter(|api| visit.request.access.may_use(api)) {
+            self.public.insert(api.api().to_owned(), public_attributes(api));
+        }
+
+        // The worst of a day may have crowded out those who are denied right now.
+        for span in [Lookback::Minute, Lookback::Day] {
+            let (denied, nearest) = tokio::join!(
+                service.surveys().offenders(span, Ranking::Denied, None),
+                service.surveys().offenders(span, Ranking::Nearest, None)
+            );
+            self.read_offenders(&loaded, &[denied.found, nearest.found].concat());
+        }
+
+        let search = visit.port.searching.run(move || {
+            self.read_overrides(&loaded);
+            self.read_accounts(&loaded);
+            self.read_totals(&service);
+            self
+        });
+        search.await
+    }
+
+    fn read_offenders(&mut self, loaded: &LoadedPolicy, offenders: &[Offender]) {
+        for (api, limit) in loaded.policy.api_limits() {
+            for offender in offenders.iter().filter(|offender| offender.subject.limit() == limit.id)
+            {
+                for (attribute, value) in offender.subject.attributes(limit) {
+                    self.offer(api.api(), attribute, value);
+                }
+            }
+        }
+    }
+
+    fn read_overrides(&mut self, loaded: &LoadedPolicy) {
+        let records = loaded.overrides().records();
+        for set in records.newest_first().take(RECORDS_MAX) {
+            for (attribute, value) in set.record.key.iter().flatten() {
+                self.offer(&set.record.api, attribute, value);
+            }
+        }
+        self.is_partial |= records.count() > RECORDS_MAX;
+    }
+
+    fn read_accounts(&mut self, loaded: &LoadedPolicy) {
+        let mut indexes = loaded.identities.identity_indexes();
+        indexes.retain(|index| {
+            self.public.contains_key(&*index.api) && !is_transition(&index.attribute)
+        });
+        // So an API with many keys does not hide the accounts of the others.
+        indexes.sort_by_cached_key(|index| index.count());
+
+        let mut left = RECORDS_MAX;
+        for index in indexes {
+            for (_, identity) in index.starting_at(0).take(left) {
+                self.offer(&index.api, ACCOUNT, &String::from_utf8_lossy(identity.account));
+            }
+            self.is_partial |= index.count() > left;
+            left = left.saturating_sub(index.count());
+        }
+    }
+
+    fn read_totals(&mut self, service: &Service) {
+        let totals = service.state().totals();
+        let apis: BTreeMap<_, _> = totals
+            .lock_head()
+            .series
+            .iter()
+            .map(|(id, series)| (*id, series.api.clone()))
+            .collect();
+
+        let mut left = RECORDS_MAX;
+        for page in (0..PAGES).filter_map(|number| totals.page(number)) {
+            for customer in page.values() {
+                if left == 0 {
+                    self.is_partial = true;
+                    return;
+                }
+                left -= 1;
+
+                let Some(api) = apis.get(&customer.series) else { continue };
+                for (attribute, value) in name_attributes(&customer.name) {
+                    self.offer(api, &attribute, &value);
+                }
+            }
+        }
+    }
+
+    /// Keeps a name if it fits, is no secret, and is among the best so far.
+    fn offer(&mut self, api: &str, attribute: &str, value: &str) {
+        let characters = value.chars().flat_map(char::to_lowercase);
+        let shared = characters.zip(&self.start).take_while(|(own, typed)| own == *typed).count();
+        let is_wanted = shared >= self.shared_min
+            && self.attribute.as_ref().is_none_or(|typed| typed == attribute)
+            && self.public.get(api).is_some_and(|all| all.iter().any(|name| name == attribute));
+        if !is_wanted {
+            return;
+        }
+
+        self.best.insert(Suggestion {
+            shared: Reverse(shared),
+            value: value.to_owned(),
+            attribute: attribute.to_owned(),
+        });
+        if self.best.len() > SUGGESTIONS_MAX {
+            self.best.pop_last();
+        }
+    }
+}
+
+/// The attributes that name a customer of the API, and are no secrets.
+fn public_attributes(api: &Handle) -> Vec<String> {
+    let logged = names(api).filter(|name| is_public(api, name));
+    logged.chain(has_accounts(api).then_some(ACCOUNT)).map(str::to_owned).collect()
+}
+
+fn is_public(api: &Handle, attribute: &str) -> bool {
+    let Some(slot) = api.slot(attribute) else { return false };
+    let is_secret = api.identities().any(|identity| identity == attribute)
+        || matches!(api.slots().origin(slot), Some(Origin::Bearer | Origin::Cookie(_)))
+        || SECRET_WORDS.iter().any(|word| attribute.to_lowercase().contains(word));
+    !is_secret && api.slots().logged().any(|logged| logged == slot)
+}

@@ -1,0 +1,69 @@
+//! The console of `tollkeeper demo`. README's picture comes from here:
+//!
+//! ```sh
+//! TOLLKEEPER_TEST_PICTURES=docs/images/console cargo test --release --test it console::demo -- --ignored
+//! ```
+
+use std::process::Child;
+use std::time::Duration;
+
+use tollkeeper_testkit::{Directory, command, eventually, turn};
+
+use crate::browser::Browser;
+
+use super::{PICTURES, fits, look};
+
+struct RunningDemo(Child);
+
+impl Drop for RunningDemo {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+#[ignore = "needs a browser; .ci/run runs it"]
+fn operators_get_their_first_questions_answered() {
+    let _turn = turn();
+    let Some(browser) = Browser::start() else { return };
+    let directory = Directory::new("console-demo");
+    let printed = directory.0.join("printed");
+    let mut demo = command(["demo"]);
+    demo.stdin(std::process::Stdio::piped()).stdout(std::fs::File::create(&printed).unwrap());
+    let _demo = RunningDemo(demo.spawn().unwrap());
+    let address = eventually(|| {
+        let text = std::fs::read_to_string(&printed).unwrap();
+        let address = text.split_whitespace().find(|word| word.starts_with("http://"));
+        address.map(str::to_owned).ok_or(text)
+    });
+    if std::env::var_os(PICTURES).is_some() {
+        // Fills the chart.
+        std::thread::sleep(Duration::from_secs(52));
+    }
+
+    browser.go(&address);
+    browser.see("#denied li", "customer=greedy");
+    browser.see("#speed", "≤");
+    browser.see("#ways", "Waits for a majority");
+    look(&browser, "overview");
+
+    browser.click("nav [href='#cluster']");
+    browser.see("#nodes", env!("CARGO_PKG_VERSION"));
+    browser.see(".thirds", "% full");
+    look(&browser, "cluster");
+
+    browser.press("main", "/");
+    browser.press("#search", "greedi\n");
+    browser.see("#verdict.warn", "No usage or record");
+    browser.see("#similar", "customer=greedy");
+
+    browser.press("main", "/");
+    browser.press("#search", "Gr");
+    browser.see(".suggestions", "customer=greedy");
+    fits(&browser, "suggestions");
+    let arrow_down = "\u{e015}";
+    browser.press("#search", arrow_down);
+    browser.press(".suggestions a", "\n");
+    browser.see("h1", "customer=greedy");
+}

@@ -1,0 +1,107 @@
+//! What the console and `top` say about answers, and about the version and fullness of nodes.
+
+use serde_json::{Value, json};
+use tollkeeper_testkit::{Daemon, Directory, Fleet, eventually, http};
+
+use crate::releases::binary_of_format;
+
+const POLICY: &str = "schema = 1
+[api.shop]
+deny = [{ when = '/admin', code = 'closed' }]
+limit.many = { on = '/many', per = ['user'], sliding = '1000000/day' }
+limit.once = { on = '/once', per = ['user'], sliding = '1/day' }
+";
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+fn top(daemon: &Daemon) -> Value {
+    http::post(daemon.admin, "/v1/top", "{}").json()
+}
+
+fn shows(daemon: &Daemon, page: &str, words: &str) {
+    eventually(|| {
+        let page =
+            http::post(daemon.admin, "/v1/console", &json!({ "page": page }).to_string()).body;
+        page.contains(words).then_some(()).ok_or(page)
+    });
+}
+
+/// Sends checks to one node until another reports their way. Returns all ways that it reports.
+fn await_way(asked: &Daemon, path: &str, reporting: &Daemon, way: &str) -> Vec<Value> {
+    eventually(|| {
+        asked.ask(&["check", "shop", path, "user=ada", "--count", "5"]);
+        let answers = top(reporting)["answers"].take();
+        let ways: Vec<_> =
+            answers["ways"].as_array().unwrap().iter().map(|row| row["way"].clone()).collect();
+        if ways.contains(&json!(way)) && answers["p99"].is_object() {
+            Ok(ways)
+        } else {
+            Err(answers)
+        }
+    })
+}
+
+#[test]
+fn a_single_node_shows_itself_and_no_time_before_it_has_measured_one() {
+    let directory = Directory::new("console-alone");
+    let daemon = Daemon::start_with(&["--policy", &directory.write("p.toml", POLICY)]);
+    assert_eq!(
+        top(&daemon)["answers"],
+        json!({ "p50": null, "p99": null, "commit_p50_ns": null, "ways": [], "without": [] })
+    );
+    assert_eq!(await_way(&daemon, "/many", &daemon, "alone"), ["alone"]);
+
+    let status = daemon.admin_command(&["status", "--json"]).json().remove(0);
+    let own = top(&daemon)["alone"].take();
+    assert_eq!((&own["keys"], &own["keys_max"]), (&json!(1), &status["keys"]["max"]));
+    shows(&daemon, "cluster", &format!("runs version {VERSION}"));
+    let text = daemon.admin_command(&["top"]).ok().stdout;
+    assert!(text.contains(&format!("runs alone · version {VERSION}")), "{text}");
+}
+
+#[test]
+fn a_node_shows_the_ways_of_the_others_and_invents_nothing_for_a_dead_one() {
+    let fast =
+        "limit.fast = { on = '/fast', per = ['user'], sliding = '1000000/day', answer = 'memory' }";
+    let mut fleet = Fleet::plan("console-ways", &format!("{POLICY}{fast}"), 3).patient().started(3);
+    let mut earlier = Vec::new();
+    for (path, way) in
+        [("/many", "log"), ("/admin", "policy"), ("/once", "table_denial"), ("/fast", "memory")]
+    {
+        assert!(!earlier.contains(&json!(way)), "{earlier:?}");
+        earlier = await_way(fleet.node(1), path, fleet.node(0), way);
+    }
+
+    fleet.kill(2);
+    let dead = top(fleet.node(0))["nodes"][2].take();
+    assert!(dead["profile"].is_null() && dead["is_older"] == false, "{dead}");
+    shows(fleet.node(0), "overview", "without node 3");
+
+    fleet.kill(1);
+    await_way(fleet.node(0), "/many", fleet.node(0), "local");
+}
+
+#[test]
+#[ignore = "needs the program of an older release; .ci/run runs it"]
+fn a_node_of_an_older_release_shows_what_it_tells() {
+    let Some(older) = binary_of_format(6) else { return };
+    let mut fleet = Fleet::plan("console-older", POLICY, 3).patient();
+    let current = fleet.binaries[0].clone();
+    fleet.binaries.fill(older);
+    let mut fleet = fleet.started(3);
+    fleet.stop(0);
+    fleet.binaries[0] = current;
+    fleet.restart(&[0]);
+
+    await_way(fleet.node(0), "/many", fleet.node(0), "log");
+    eventually(|| {
+        let text = fleet.admin_command(0, &["top"]).ok().stdout;
+        let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        (words.matches(" older – 1 ").count() == 2 && words.contains(VERSION))
+            .then_some(())
+            .ok_or(text)
+    });
+    shows(fleet.node(0), "overview", "without nodes 2, 3");
+    shows(fleet.node(0), "cluster", "It runs an older release");
+    fleet.admin_command(1, &["top"]).ok();
+}
