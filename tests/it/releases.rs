@@ -2,6 +2,7 @@
 //! backups of each release. `scenario` and the modules `format_*` say what is in them, and `record` how
 //! they are made.
 
+mod built_in;
 mod format_4;
 mod format_5;
 mod format_6;

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use tollkeeper_disk::InstanceFile;
@@ -15,11 +15,19 @@ use tollkeeper_policy::{ChangeResult, LoadErrors, OutOfNumbers, Policy};
 use tollkeeper_service::{NoCapacity, NodeReason, ReplaceError, Service, check_balances, lock};
 
 use super::StartError;
+use super::config::Config;
 use super::policy_sources::PolicySources;
 use super::snapshotter::{save_new_series, series_of};
 
 /// The name of its file in the data directory.
 const FILE_NAME: &str = "applied-policy";
+
+/// Stands for the version of the node's own files if it has none, and so runs the built-in policy.
+///
+/// It must never follow the built-in text: an upgrade would then look like an operator's edit, and
+/// remove the applied policy. It is the version of that text in 0.3.0 and 0.4.0, which store and
+/// expect this number.
+const VERSION_WITHOUT_FILES: u64 = 0x84f0_0053_f338_ebb9;
 
 /// Says which policy is in force: that of the files, or an applied one.
 pub(super) struct AppliedPolicy {
@@ -81,13 +89,13 @@ impl AppliedPolicy {
     /// Replaces `own`, the policy of the node's files and its origin, by the applied policy. It
     /// does so only if those files are still as they were when that policy was applied.
     pub(super) fn open(
-        data: Option<&Path>,
+        config: &Config,
         instance: Option<Arc<InstanceFile>>,
         own: &mut (Policy, String),
         seed: &Seed,
     ) -> Result<Self, StartError> {
-        let file = data.map(|data| data.join(FILE_NAME));
-        let version = own.0.version();
+        let file = config.data.as_ref().map(|data| data.join(FILE_NAME));
+        let version = if config.policy.is_some() { own.0.version() } else { VERSION_WITHOUT_FILES };
         let applied =
             Self { file, instance, own: Mutex::new(OwnFiles { version, are_replaced: false }) };
         let Some(path) = applied.file.as_ref().filter(|path| path.exists()) else {

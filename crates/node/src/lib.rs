@@ -165,7 +165,7 @@ fn run_alone(setup: &Setup<'_>, restore: Restore, ready: fn(&str)) -> Result<(),
     let seed = Seed::new(identity.seed);
     let mut own = load_policy(config.policy.as_deref(), &seed)?;
     let instance = home.as_ref().map(DataDirectory::instance_file);
-    let applied = Arc::new(AppliedPolicy::open(config.data.as_deref(), instance, &mut own, &seed)?);
+    let applied = Arc::new(AppliedPolicy::open(config, instance, &mut own, &seed)?);
     let (policy, origin) = own;
 
     if let Some(home) = &home {

@@ -47,7 +47,7 @@ pub struct Fleet {
     pub seats: Vec<Seat>,
     /// The nodes that run and have joined.
     pub nodes: Vec<Option<Daemon>>,
-    /// The path of the policy, from the fleet's directory.
+    /// The path of the policy, from the fleet's directory. If it is empty, the nodes get no `--policy`.
     pub policy: String,
     /// Additional environment variables for each node.
     pub environment: Vec<Vec<(String, String)>>,
@@ -161,7 +161,6 @@ impl Fleet {
         let mut serve = command_of(&self.binaries[node], ["serve", "--cluster", "test"]);
         serve
             .current_dir(&self.directory.0)
-            .args(["--policy", &self.policy])
             .args(["--node-id", &number.to_string(), "--data", &self.data(node)])
             // As a variable, so that `environment` can add a Unix socket.
             .env("TOLLKEEPER_LISTEN", seat.clients.to_string())
@@ -169,6 +168,9 @@ impl Fleet {
             .args(["--peer-listen", &seat.peers.to_string()])
             .args(&self.flags)
             .envs(self.environment[node].iter().map(|(name, value)| (name, value)));
+        if !self.policy.is_empty() {
+            serve.args(["--policy", &self.policy]);
+        }
         if !self.is_full_size {
             serve.args(["--workers", "2"]);
         }

@@ -1,0 +1,147 @@
+//! Releases differ in the text of their built-in policy. A node without `--policy` once took that
+//! for an edit of its files, and deleted the policy that its operator had applied.
+
+use std::fs;
+use std::time::Instant;
+
+use tollkeeper::policy::BUILT_IN;
+use tollkeeper_testkit::{
+    Daemon, Directory, Fleet, Starting, binary, command_of, eventually, http,
+};
+
+use super::{FIFTH, FOURTH, RELEASES, RESP, Stored, binary_of_format, format_of};
+
+/// How 0.3.0 and 0.4.0 begin the file `applied-policy` if they run without `--policy`.
+const WITHOUT_FILES: [u8; 8] = 0x84f0_0053_f338_ebb9_u64.to_le_bytes();
+
+const SHOP: &str = "schema = 1\napi.shop.limit.a = { per = ['user'], bucket = '1/day burst 10' }\n";
+const ORDER: [&str; 5] = ["check", "shop", "/", "user=ann", "--json"];
+const IMAGE: [&str; 5] = ["check", "media", "images_post", "team=t1", "--json"];
+
+/// Starts a single node without `--policy`.
+fn serve(program: &str, directory: &Directory) -> Daemon {
+    let mut serve = command_of(program, ["serve", "--listen", "127.0.0.1:0"]);
+    Starting::of(serve.args(RESP).arg("--data").arg(directory.0.join("single"))).ready()
+}
+
+fn stop(daemon: Daemon) {
+    daemon.terminate();
+    assert!(daemon.wait().0.success());
+}
+
+fn left_after(daemon: &Daemon, check: &[&str]) -> u64 {
+    daemon.ask(check).ok().json()[0]["limits"][0]["remaining"].as_u64().unwrap()
+}
+
+fn source(daemon: &Daemon) -> String {
+    daemon.admin_command(&["policy", "show", "--source"]).ok().stdout
+}
+
+fn version(daemon: &Daemon) -> String {
+    http::get(daemon.admin, "/v1/status").json()["policy"]["version"].as_str().unwrap().to_owned()
+}
+
+/// The programs of the releases to which a node can go back.
+fn old_programs() -> impl Iterator<Item = String> {
+    RELEASES.into_iter().skip(1).filter_map(|(_, format)| binary_of_format(format))
+}
+
+/// Single nodes of earlier releases had no `policy apply`.
+#[test]
+fn the_applied_policy_in_the_data_of_a_release_stays_until_the_node_gets_files() {
+    for release in [FOURTH, FIFTH] {
+        let stored = Stored::of(release, "built-in");
+        let file = stored.path("single/applied-policy");
+        // The fixtures were recorded with `--policy`.
+        let mut applied = fs::read(&file).unwrap();
+        applied[..8].copy_from_slice(&WITHOUT_FILES);
+        fs::write(&file, &applied).unwrap();
+
+        let daemon = serve(binary(), &stored.directory);
+        stored.assert_values(&daemon, "single");
+        assert_eq!(fs::read(&file).unwrap(), applied);
+        stop(daemon);
+
+        assert_eq!(source(&stored.serve("single")), super::policy(stored.format));
+        assert!(!fs::exists(&file).unwrap());
+    }
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn an_applied_policy_outlasts_an_upgrade_and_the_way_back() {
+    for old in [FOURTH, FIFTH].map(format_of).into_iter().filter_map(binary_of_format) {
+        let directory = Directory::new("built-in-applied");
+        let mut applied = None;
+
+        for (program, left) in [(old.as_str(), 9), (binary(), 8), (old.as_str(), 7)] {
+            let daemon = serve(program, &directory);
+            if let Some(applied) = &applied {
+                assert_eq!(&source(&daemon), applied, "{program}");
+            }
+
+            let text = applied.insert(format!("{SHOP}# {left}\n"));
+            daemon.admin_command(&["policy", "apply", &directory.write("shop.toml", text)]).ok();
+            assert_eq!(left_after(&daemon, &ORDER), left, "{program}");
+            stop(daemon);
+
+            let file = fs::read(directory.0.join("single/applied-policy")).unwrap();
+            assert!(file.starts_with(&WITHOUT_FILES), "{program}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn counters_of_the_built_in_policy_outlast_an_upgrade_and_the_way_back() {
+    for old in old_programs() {
+        let directory = Directory::new("built-in-counters");
+        let began = Instant::now();
+
+        for (program, left) in [(old.as_str(), 80), (binary(), 40), (old.as_str(), 0)] {
+            let daemon = serve(program, &directory);
+            let found = left_after(&daemon, &[&IMAGE[..], &["--cost", "40"]].concat());
+            let refilled = began.elapsed().as_secs() + 1;
+            assert!(found <= left + refilled, "{program} has {found} left");
+            if program == binary() {
+                assert_eq!(source(&daemon), BUILT_IN.text);
+            }
+            stop(daemon);
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_cluster_keeps_the_policy_of_its_log_whatever_is_built_into_its_nodes() {
+    for old in old_programs() {
+        let mut fleet = Fleet::plan("built-in-cluster", SHOP, 3);
+        let shop = std::mem::take(&mut fleet.policy);
+        fleet.binaries.fill(old.clone());
+        fleet.init(3);
+        let of_old_example = version(fleet.node(0));
+        assert_kept(&mut fleet, binary(), &of_old_example);
+
+        // A new node that is the first leader gives its example to old ones.
+        for file in [fleet.directory.write("example.toml", BUILT_IN.text), shop] {
+            fleet.at_leader(&["policy", "apply", &file]).ok();
+            let text = fs::read_to_string(&file).unwrap();
+            let applied = format!("{:016x}", tollkeeper::policy::Policy::version_of([&*text]));
+            assert_kept(&mut fleet, &old, &applied);
+            assert_kept(&mut fleet, binary(), &applied);
+        }
+    }
+}
+
+/// Restarts the first node with a program. All nodes must then have this version of the policy.
+fn assert_kept(fleet: &mut Fleet, program: &str, expected: &str) {
+    fleet.stop(0);
+    fleet.binaries[0] = program.to_owned();
+    fleet.restart(&[0]);
+    fleet.await_ready();
+
+    eventually(|| {
+        let versions = [0, 1, 2].map(|node| version(fleet.node(node)));
+        if versions == [expected; 3] { Ok(()) } else { Err(versions) }
+    });
+}
