@@ -579,11 +579,9 @@ fn denial_headers(reply: &ReplyTemplates) -> Box<[(Box<str>, Box<str>)]> {
 
 /// The shortcut for a class whose checks need nothing but one limit.
 fn single_limit(handle: &Handle) -> Option<SingleLimit> {
-    // A check on a single limit keeps only one value, and logging would need the others.
     let is_plain = handle.class.is_some()
         && handle.routing.router.is_none()
         && handle.rules.scopes.is_empty()
-        && handle.slots.logged.is_empty()
         && !handle.limits.has_notices()
         && handle.slots.declared.is_empty()
         && !handle.limits.has_chains();
@@ -592,6 +590,16 @@ fn single_limit(handle: &Handle) -> Option<SingleLimit> {
     }
     SingleLimit::of(&handle.limits)
         .filter(|single| handle.account.as_ref().is_none_or(|slots| slots.account != single.slot))
+        .filter(|single| handle.slots.logged.is_empty() || is_named_by(handle, single.slot))
+}
+
+/// Whether one value is enough to name a customer. A check on a single limit keeps no other.
+fn is_named_by(handle: &Handle, slot: u16) -> bool {
+    // An offender is listed with its tier, and totals take their names from a whole request.
+    *handle.slots.logged == [slot]
+        && handle.account.is_none()
+        && handle.slot("tier").is_none()
+        && !handle.limits.has_totals()
 }
 
 /// Attributes that select the limit, its quota or its window.

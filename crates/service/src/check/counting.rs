@@ -84,9 +84,9 @@ impl Decider {
                 if charges.len() != 1 || readings.len() != 1 {
                     return;
                 }
-                // The handle of a `CheckOne` logs no attributes, so an empty request will do.
-                let with_request =
-                    &|_, take: &mut dyn FnMut(&Request<'_>)| take(&Request::default());
+                let with_request = &|_, take: &mut dyn FnMut(&Request<'_>)| {
+                    item.with_all_parts(handle, &mut |part| take(&part.request));
+                };
                 self.count_check(item, handle, label_of(stored, decision.verdict), loaded);
                 if stored.is_from_memory {
                     self.cells.memory_answers(handle.api_number()).add(1);
