@@ -8,7 +8,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
-use tollkeeper_testkit::{Daemon, Output};
+use tollkeeper_testkit::{Daemon, Fleet, Output, eventually};
 
 const IMAGES: &str = "POST /v1/images";
 
@@ -70,8 +70,7 @@ fn the_hundred_and_twenty_first_image_is_denied_as_the_page_says() {
     "type": "rate_limit",
     "code": "too_many_requests",
     "message": "Rate limit exceeded for images_post. Retry after 1s.",
-    "request_id": "req_1",
-    "doc_url": "https://docs.aurous-labs.com/errors/too_many_requests"
+    "request_id": "req_1"
   }
 }"#
         );
@@ -174,4 +173,21 @@ fn different_spellings_of_a_path_match_the_same_route() {
 fn the_ready_line_names_the_policy() {
     let daemon = Daemon::start();
     assert!(daemon.ready.contains("policy: built-in example \"media\""), "{}", daemon.ready);
+}
+
+/// `bench` sends plain checks of a class. They take a shortcut, which keeps only the team.
+#[test]
+fn offenders_have_names_on_a_single_node_and_in_a_cluster() {
+    let fleet = Fleet::plan("media-names", tollkeeper::policy::BUILT_IN.text, 1).started(1);
+    for daemon in [&Daemon::start(), fleet.node(0)] {
+        let load = ["--class=images_post", "--keys=1", "--connections=1", "--requests=400"];
+        daemon.ask(&[&["bench"], &load[..]].concat());
+
+        assert!(daemon.wait_for_log("images_post").contains("team="));
+        eventually(|| {
+            let top = daemon.admin_command(&["top", "--last", "hour", "--json"]).ok().json();
+            let offender = top[0]["denied"][0].to_string();
+            if offender.contains("\"team\"") { Ok(()) } else { Err(offender) }
+        });
+    }
 }
