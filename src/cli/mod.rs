@@ -16,6 +16,7 @@ mod text;
 mod bench;
 mod demo;
 mod log_format;
+mod next_steps;
 mod serve;
 mod status;
 mod top;

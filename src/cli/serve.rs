@@ -9,11 +9,12 @@ use clap::{Args, ValueEnum};
 use tollkeeper_protocol::client::text_file;
 
 use crate::config::{Config, ConfigError, PortAddress, RawSettings, tcp_address};
-use crate::node::{self, Restore};
+use crate::node::{self, ReadyNode, Restore};
 
 use super::demo::orphans::end_with_demo;
 use super::fail;
 use super::legacy::{OldNames, warn_of_log_levels};
+use super::next_steps::next_steps;
 
 /// Why the flags and the config file give no settings.
 #[derive(Debug, thiserror::Error)]
@@ -274,7 +275,7 @@ impl Serve {
             Which::Latest => Restore::Latest,
             Which::Previous => Restore::Previous,
         };
-        match node::run(&config, restore, say) {
+        match node::run(&config, restore, announce) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(&error.to_string()),
         }
@@ -352,10 +353,16 @@ impl Serve {
     }
 }
 
-fn say(line: &str) {
+/// Says that the node serves. Scripts get exactly one line.
+fn announce(node: &ReadyNode) {
     let mut stdout = std::io::stdout().lock();
+    let mut text = format!("{}\n", node.line);
+    if node.runs_built_in_policy && stdout.is_terminal() {
+        text.push_str(&next_steps(node));
+    }
+
     // A closed stdout must not stop the server.
-    let _ = writeln!(stdout, "{line}");
+    let _ = stdout.write_all(text.as_bytes());
     let _ = stdout.flush();
 }
 

@@ -58,6 +58,7 @@ mod manual;
 mod media;
 mod memory;
 mod mistakes;
+mod next_steps;
 mod numbers;
 mod old_names;
 mod openapi;

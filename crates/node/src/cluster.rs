@@ -61,7 +61,7 @@ use crate::policy_sources::PolicySources;
 
 use super::setup::Setup;
 use super::signals::{ShutdownSignals, signals_of};
-use super::{StartError, load_policy, random_bytes, serve};
+use super::{ReadyNode, StartError, load_policy, random_bytes, serve};
 
 use join::join;
 use node_file::NodeFile;
@@ -114,7 +114,7 @@ fn system(what: &'static str) -> impl FnOnce(io::Error) -> StartError {
 pub(super) fn run(
     setup: &Setup<'_>,
     cluster: &ClusterConfig,
-    ready: fn(&str),
+    ready: fn(&ReadyNode),
 ) -> Result<(), StartError> {
     let config = setup.config;
     let Some(data) = &config.data else {
@@ -157,7 +157,7 @@ async fn run_until_retired(
     cluster: &ClusterConfig,
     data: &Path,
     shutdown: &mut ShutdownSignals,
-    ready: fn(&str),
+    ready: fn(&ReadyNode),
 ) -> Result<Option<Retirement>, StartError> {
     let joined = match NodeFile::read_for(data, cluster)? {
         Some(joined) => Some(joined),

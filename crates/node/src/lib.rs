@@ -31,6 +31,7 @@ mod policy_sources;
 mod port_access;
 mod ports;
 mod pulse;
+mod ready;
 mod redis_nodes;
 mod reload;
 mod restore;
@@ -72,6 +73,7 @@ pub use cluster::recover::{NewInstance, Successor, records_of_backup, recover, r
 pub use host::ServiceHost;
 pub use policy_files::{load_policy, read_policy, read_text};
 pub use policy_sources::{PolicySources, PolicyTooLong};
+pub use ready::{BoundPort, ReadyNode};
 pub use start_error::StartError;
 pub use tollkeeper_cluster::seat_of;
 pub use tollkeeper_disk::Restore;
@@ -80,7 +82,7 @@ pub use tollkeeper_service::budget::memory_for_customers;
 use applied_policy::AppliedPolicy;
 use cluster::legacy::format_2::{upgrade, upgrade_unless_disk_full};
 use history::{History, crash_marker};
-use ports::{AdminPort, RunningFrontends, open_frontends};
+use ports::{AdminPort, OpenFrontends, RunningFrontends, open_frontends};
 use restore::Restored;
 use savers::Savers;
 use setup::{Setup, warn_if_exposed};
@@ -115,11 +117,11 @@ pub fn random_bytes() -> Result<[u8; 16], StartError> {
 }
 
 /// Runs a node until a signal ends it. With a data directory it continues from a snapshot. Calls
-/// `ready` with one line for people once all frontends are open.
+/// `ready` once all frontends are open.
 ///
 /// # Errors
 /// See [`StartError`].
-pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), StartError> {
+pub fn run(config: &Config, restore: Restore, ready: fn(&ReadyNode)) -> Result<(), StartError> {
     let secrets = [
         &config.data,
         &config.access.admin_token_file,
@@ -141,7 +143,7 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&str)) -> Result<(), Sta
     }
 }
 
-fn run_alone(setup: &Setup<'_>, restore: Restore, ready: fn(&str)) -> Result<(), StartError> {
+fn run_alone(setup: &Setup<'_>, restore: Restore, ready: fn(&ReadyNode)) -> Result<(), StartError> {
     let config = setup.config;
     if let Some(data) = &config.data {
         upgrade_unless_disk_full(data, config.policy.as_deref())?;
@@ -211,7 +213,7 @@ fn run_in_cluster(
     setup: &Setup<'_>,
     cluster: &config::ClusterConfig,
     restore: Restore,
-    ready: fn(&str),
+    ready: fn(&ReadyNode),
 ) -> Result<(), StartError> {
     if restore == Restore::Previous {
         return Err(StartError::Refused(
@@ -243,7 +245,7 @@ async fn serve(
     applied: Option<Arc<AppliedPolicy>>,
     cluster: Option<cluster::Starting>,
     shutdown: &mut ShutdownSignals,
-    ready: fn(&str),
+    ready: fn(&ReadyNode),
 ) -> Result<(), StartError> {
     let config = setup.config;
     service.redis().bytes_max.store(config.resp.bytes_max, Ordering::Relaxed);
@@ -261,7 +263,8 @@ async fn serve(
     if let Some(within) = config.answer_within {
         service.local_answers().set_answer_within(Nanos::from_millis(within.as_millis() as u64));
     }
-    let (listeners, addresses) = open_frontends(setup, &service, &admin.url)?;
+    let OpenFrontends { listeners, binary, addresses } =
+        open_frontends(setup, &service, &admin.port)?;
 
     // Started before the frontends answer, so that the first change is already saved.
     let savers = home.map(|(home, restored)| Savers::start(config, &service, home, restored));
@@ -274,7 +277,9 @@ async fn serve(
     let mut frontends = RunningFrontends::start(listeners);
     admin.vitals.is_serving.store(true, Ordering::Relaxed);
     let background_tasks = start_background_tasks(setup, &service, admin.vitals, applied)?;
-    ready(&ready_line(setup, &service, &addresses));
+    let line = ready_line(setup, &service, &addresses);
+    let runs_built_in_policy = service.loaded().origin == policy_files::built_in_origin();
+    ready(&ReadyNode { line, binary, admin: admin.port, runs_built_in_policy });
 
     shutdown.next().await;
     logging::info!("draining; a second signal exits at once");

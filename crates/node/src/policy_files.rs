@@ -19,10 +19,9 @@ const POLICY_BYTES_MAX: u64 = policy::maxima::POLICY_BYTES_MAX as u64;
 /// If a file cannot be read, or the policy is not valid.
 pub fn load_policy(path: Option<&Path>, seed: &Seed) -> Result<(Policy, String), StartError> {
     let Some(path) = path else {
-        let origin = format!("built-in example \"{}\"", policy::BUILT_IN.name);
         let policy = Policy::compile(&[policy::BUILT_IN], seed);
         return policy
-            .map(|policy| (policy, origin))
+            .map(|policy| (policy, built_in_origin()))
             .map_err(|errors| StartError::Policy(errors.to_string()));
     };
 
@@ -33,6 +32,11 @@ pub fn load_policy(path: Option<&Path>, seed: &Seed) -> Result<(Policy, String),
         Ok(policy) => Ok((policy, path.display().to_string())),
         Err(errors) => Err(StartError::Policy(errors.to_string())),
     }
+}
+
+/// The origin of the built-in policy.
+pub(crate) fn built_in_origin() -> String {
+    format!("built-in example \"{}\"", policy::BUILT_IN.name)
 }
 
 /// Reads the files of a policy. Returns their names and texts.

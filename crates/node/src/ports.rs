@@ -14,6 +14,7 @@ use tollkeeper_frontends::{Endpoints, Listener, SocketFile, binary, envoy, redis
 use tollkeeper_service::Service;
 
 use crate::config::{Config, PortAddress};
+use crate::ready::BoundPort;
 use crate::setup::Setup;
 use crate::{StartError, log, redis_nodes};
 
@@ -51,7 +52,7 @@ impl RunningFrontends {
 pub(crate) struct AdminPort {
     pub(crate) frontend: RunningFrontends,
     pub(crate) vitals: Arc<admin::Vitals>,
-    pub(crate) url: String,
+    pub(crate) port: BoundPort,
 }
 
 impl AdminPort {
@@ -59,7 +60,7 @@ impl AdminPort {
         let config = setup.config;
         let hosts = hosts(config)?;
         let port_access = setup.port_access("admin")?;
-        let scheme = if port_access.is_open { "http" } else { "https" };
+        let needs_tls = !port_access.is_open;
         let vitals = Arc::new(admin::Vitals::start(service, Arc::clone(&port_access)));
         vitals.is_replaying.store(config.cluster.is_some(), Ordering::Release);
 
@@ -67,18 +68,27 @@ impl AdminPort {
             admin::open(endpoints, port_access, Arc::clone(service), Arc::clone(&vitals), hosts)
         })?;
         let frontend = RunningFrontends::start(vec![listener]);
-        Ok(Self { frontend, vitals, url: format!("{scheme}://{address}") })
+        Ok(Self { frontend, vitals, port: BoundPort { address, needs_tls } })
     }
 }
 
-/// Opens the ports for clients. Also returns the addresses of all ports, for people.
+/// The ports for clients, open but not served yet.
+pub(crate) struct OpenFrontends {
+    pub(crate) listeners: Vec<Listener>,
+    pub(crate) binary: BoundPort,
+    /// The addresses of all ports, for people.
+    pub(crate) addresses: String,
+}
+
+/// Opens the ports for clients.
 pub(crate) fn open_frontends(
     setup: &Setup<'_>,
     service: &Arc<Service>,
-    admin_url: &str,
-) -> Result<(Vec<Listener>, String), StartError> {
+    admin: &BoundPort,
+) -> Result<OpenFrontends, StartError> {
     let config = setup.config;
     let port_access = setup.port_access("binary")?;
+    let needs_tls = !port_access.is_open;
     let (binary, binary_address) =
         open_port(config, "the binary protocol", &config.listen, |endpoints| {
             binary::open(
@@ -96,14 +106,17 @@ pub(crate) fn open_frontends(
     ];
 
     let mut listeners = vec![binary];
-    let mut addresses = format!("binary {binary_address} · admin {admin_url}");
+    let mut addresses =
+        format!("binary {binary_address} · admin {}://{}", admin.scheme(), admin.address);
     for (name, frontend) in optional_frontends {
         if let Some((listener, address)) = frontend {
             listeners.push(listener);
             addresses.push_str(&format!(" · {name} {address}"));
         }
     }
-    Ok((listeners, addresses))
+
+    let binary = BoundPort { address: binary_address, needs_tls };
+    Ok(OpenFrontends { listeners, binary, addresses })
 }
 
 /// Opens the frontend for Redis clients, if it has an address.

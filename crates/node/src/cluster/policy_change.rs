@@ -17,6 +17,7 @@ use tollkeeper_service::Service;
 
 use crate::StartError;
 use crate::host::ServiceHost;
+use crate::policy_files::built_in_origin;
 use crate::policy_sources::{PolicySources, PolicyTooLong};
 
 /// Operators filter the events of this file by this name.
@@ -29,7 +30,7 @@ const PROPOSE_EVERY: Duration = Duration::from_millis(100);
 pub(super) fn first_policy(path: Option<&Path>) -> Result<PolicySources, StartError> {
     let Some(path) = path else {
         let tollkeeper_policy::Source { name, text } = tollkeeper_policy::BUILT_IN;
-        let origin = format!("built-in example \"{name}\"");
+        let origin = built_in_origin();
         return Ok(PolicySources { origin, texts: vec![(name.to_owned(), text.to_owned())] });
     };
     let texts = crate::read_policy(path)
