@@ -45,7 +45,11 @@ spec:
   containers:
     - name: tollkeeper
       {{- include "tollkeeper.containerBasics" . | nindent 6 }}
+      # The root is read-only, so commands in `kubectl exec` write to the volume, beside the node's data.
+      # An emptyDir would make `kubectl drain` refuse the pod.
+      workingDir: /var/lib/tollkeeper
       env:
+        - {name: TMPDIR, value: /var/lib/tollkeeper}
         - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         # Commands in `kubectl exec` use this too.
         - {name: TOLLKEEPER_TLS, value: /tls{{ if eq $values.source "pods" }}/$(POD){{ end }}}
