@@ -186,8 +186,8 @@ fn offenders_have_names_on_a_single_node_and_in_a_cluster() {
         assert!(daemon.wait_for_log("images_post").contains("team="));
         eventually(|| {
             let top = daemon.admin_command(&["top", "--last", "hour", "--json"]).ok().json();
-            let offender = top[0]["denied"][0].to_string();
-            if offender.contains("\"team\"") { Ok(()) } else { Err(offender) }
+            let offender = top[0]["denied"][0].clone();
+            if offender["name"] == "team=00000000" { Ok(()) } else { Err(offender) }
         });
     }
 }
