@@ -4,10 +4,11 @@
 //! TOLLKEEPER_TEST_PICTURES=docs/images/console cargo test --release --test it console::demo -- --ignored
 //! ```
 
+use std::path::Path;
 use std::process::Child;
 use std::time::Duration;
 
-use tollkeeper_testkit::{Directory, command, eventually, turn};
+use tollkeeper_testkit::{Directory, command, eventually, run, turn};
 
 use crate::browser::Browser;
 
@@ -22,6 +23,16 @@ impl Drop for RunningDemo {
     }
 }
 
+/// Waits until a file has this text, and returns the word that follows it.
+fn word_after(file: &Path, before: &str) -> String {
+    eventually(|| {
+        let text = std::fs::read_to_string(file).unwrap();
+        let rest =
+            text.split_once(before).and_then(|(_, rest)| rest.split_once(char::is_whitespace));
+        rest.map(|(word, _)| word.to_owned()).ok_or(text)
+    })
+}
+
 #[test]
 #[ignore = "needs a browser; .ci/run runs it"]
 fn operators_get_their_first_questions_answered() {
@@ -32,17 +43,16 @@ fn operators_get_their_first_questions_answered() {
     let mut demo = command(["demo"]);
     demo.stdin(std::process::Stdio::piped()).stdout(std::fs::File::create(&printed).unwrap());
     let _demo = RunningDemo(demo.spawn().unwrap());
-    let address = eventually(|| {
-        let text = std::fs::read_to_string(&printed).unwrap();
-        let address = text.split_whitespace().find(|word| word.starts_with("http://"));
-        address.map(str::to_owned).ok_or(text)
-    });
+    let address = word_after(&printed, "http://");
+    let server = word_after(&printed, "--server ");
+    // Until the user has ordered, the overview lists that limit as never applied.
+    run(&mut command(["check", "shop", "POST /orders", "customer=you", "--server", &server]));
     if std::env::var_os(PICTURES).is_some() {
         // Fills the chart.
         std::thread::sleep(Duration::from_secs(52));
     }
 
-    browser.go(&address);
+    browser.go(&format!("http://{address}"));
     browser.see("#denied li", "customer=greedy");
     browser.see("#speed", "≤");
     browser.see("#ways", "Waits for a majority");

@@ -120,6 +120,7 @@ fn only_a_name_with_a_trace_is_shown_as_healthy() {
 }
 
 #[test]
+#[ignore = "imports many keys; .ci/run runs it"]
 fn a_search_among_many_customers_stops_and_says_so() {
     let server = Server::start("console-many");
     let rows: String = (0..101_000).map(|number| format!("k{number},a{number}\n")).collect();
