@@ -47,12 +47,13 @@ fn operators_get_their_first_questions_answered() {
     let server = word_after(&printed, "--server ");
     // Until the user has ordered, the overview lists that limit as never applied.
     run(&mut command(["check", "shop", "POST /orders", "customer=you", "--server", &server]));
+
+    browser.go(&format!("http://{address}"));
     if std::env::var_os(PICTURES).is_some() {
         // Fills the chart.
         std::thread::sleep(Duration::from_secs(52));
     }
 
-    browser.go(&format!("http://{address}"));
     browser.see("#denied li", "customer=greedy");
     browser.see("#speed", "≤");
     browser.see("#ways", "Waits for a majority");
