@@ -45,10 +45,8 @@ spec:
   containers:
     - name: tollkeeper
       {{- include "tollkeeper.containerBasics" . | nindent 6 }}
-      # The root is read-only, so commands in `kubectl exec` write to the volume, beside the node's data.
-      # An emptyDir would make `kubectl drain` refuse the pod.
-      workingDir: /var/lib/tollkeeper
       env:
+        # The root is read-only, and an emptyDir would make `kubectl drain` refuse the pod.
         - {name: TMPDIR, value: /var/lib/tollkeeper}
         - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         # Commands in `kubectl exec` use this too.
