@@ -5,19 +5,11 @@ use std::time::{Duration, Instant};
 use super::nodes::DemoCluster;
 
 /// The latest failover that the demo has caused.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 pub(super) enum Failover {
-    #[default]
-    NoneYet,
-    Electing {
-        killed: u64,
-        killed_at: Instant,
-    },
-    Done {
-        killed: u64,
-        successor: u64,
-        took: Duration,
-    },
+    None,
+    Electing { killed: u64, killed_at: Instant },
+    Done { killed: u64, successor: u64, took: Duration },
 }
 
 impl Failover {
@@ -34,16 +26,23 @@ impl Failover {
         {
             *self = Self::Done { killed, successor, took: killed_at.elapsed() };
         }
+
+        // If the user has killed the successor, the demo does not know when, and has no time to show.
+        if let Self::Done { successor, .. } = *self
+            && cluster.nodes.iter().any(|node| node.id == successor && node.pid().is_none())
+        {
+            *self = Self::None;
+        }
     }
 
     pub(super) fn line(self) -> Option<String> {
         match self {
-            Self::NoneYet => None,
+            Self::None => None,
             Self::Electing { killed, .. } => {
                 Some(format!("Node {killed} was killed. The others are electing a leader."))
             }
             Self::Done { killed, successor, took } => Some(format!(
-                "Node {killed} was killed, and node {successor} took over. The failover took {} ms.",
+                "Node {killed} was killed. The failover took {} ms, and node {successor} took over.",
                 took.as_millis(),
             )),
         }

@@ -16,6 +16,8 @@ const LAUNCHER_VARIABLE: &str = "TOLLKEEPER_LAUNCHER_PID";
 pub(super) enum Wish {
     KillLeader,
     Quit,
+    /// The user has brought the demo back to the foreground, so the screen may show anything.
+    Redraw,
 }
 
 /// While it lives, a terminal passes each key on at once, and does not show it.
@@ -31,24 +33,59 @@ impl Keyboard {
         let (sender, wishes) = sync_channel(QUEUED_WISHES_MAX);
         forward_signals(sender.clone())?;
 
-        // The system stops a job in the background that reads or changes its terminal.
-        let stdin = io::stdin();
-        let has_terminal = is_in_foreground(&stdin);
-        let usual_settings = has_terminal.then(take_single_keys).transpose()?;
-        if has_terminal || !stdin.is_terminal() {
-            std::thread::spawn(move || forward_keys(&sender));
+        if !io::stdin().is_terminal() {
+            std::thread::spawn(move || forward_piped_keys(&sender));
         }
 
         let launcher_pid = std::env::var(LAUNCHER_VARIABLE).ok().and_then(|pid| pid.parse().ok());
-        Ok(Self { wishes, launcher_pid, usual_settings })
+        let mut keyboard = Self { wishes, launcher_pid, usual_settings: None };
+        if is_in_foreground(&io::stdin()) {
+            keyboard.take_single_keys()?;
+        }
+        Ok(keyboard)
     }
 
     /// Waits at most `time_max` for the next wish.
-    pub(super) fn next_wish(&self, time_max: Duration) -> Option<Wish> {
+    pub(super) fn next_wish(&mut self, time_max: Duration) -> Option<Wish> {
         if self.launcher_pid.is_some_and(|pid| pid != std::os::unix::process::parent_id()) {
             return Some(Wish::Quit);
         }
-        self.wishes.recv_timeout(time_max).ok()
+
+        // A terminal that fails has been closed, and has no more keys.
+        self.wishes.recv_timeout(time_max).ok().or_else(|| self.poll_terminal().ok()?)
+    }
+
+    /// This never waits for a key: the system stops a job that reads its terminal in the
+    /// background, and the demo can be sent there at any time.
+    fn poll_terminal(&mut self) -> io::Result<Option<Wish>> {
+        let stdin = io::stdin();
+        if !is_in_foreground(&stdin) {
+            return Ok(None);
+        }
+
+        // A shell that had the terminal meanwhile has set it to whole lines again.
+        if termios::tcgetattr(&stdin)?.local_modes.contains(LocalModes::ICANON) {
+            self.take_single_keys()?;
+            return Ok(Some(Wish::Redraw));
+        }
+
+        for _ in 0..rustix::io::ioctl_fionread(&stdin)? {
+            let mut key = [0];
+            rustix::io::read(&stdin, &mut key)?;
+            if let Some(wish) = wish_of(key[0]) {
+                return Ok(Some(wish));
+            }
+        }
+        Ok(None)
+    }
+
+    fn take_single_keys(&mut self) -> io::Result<()> {
+        let mut settings = termios::tcgetattr(io::stdin())?;
+        self.usual_settings = Some(settings.clone());
+
+        settings.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
+        settings.special_codes[SpecialCodeIndex::VMIN] = 1;
+        Ok(termios::tcsetattr(io::stdin(), OptionalActions::Now, &settings)?)
     }
 }
 
@@ -68,25 +105,17 @@ pub(super) fn is_in_foreground(stream: &(impl IsTerminal + std::os::fd::AsFd)) -
     stream.is_terminal() && !is_taken
 }
 
-/// Returns the terminal's settings from before.
-fn take_single_keys() -> io::Result<Termios> {
-    let usual = termios::tcgetattr(io::stdin())?;
-
-    let mut settings = usual.clone();
-    settings.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
-    settings.special_codes[SpecialCodeIndex::VMIN] = 1;
-    termios::tcsetattr(io::stdin(), OptionalActions::Now, &settings)?;
-    Ok(usual)
+fn wish_of(key: u8) -> Option<Wish> {
+    match key.to_ascii_lowercase() {
+        b'k' => Some(Wish::KillLeader),
+        b'q' => Some(Wish::Quit),
+        _ => None,
+    }
 }
 
 /// The end of the input does not end the demo, which may never have had any.
-fn forward_keys(wishes: &SyncSender<Wish>) {
-    for key in io::stdin().lock().bytes().map_while(Result::ok) {
-        let wish = match key.to_ascii_lowercase() {
-            b'k' => Wish::KillLeader,
-            b'q' => Wish::Quit,
-            _ => continue,
-        };
+fn forward_piped_keys(wishes: &SyncSender<Wish>) {
+    for wish in io::stdin().lock().bytes().map_while(Result::ok).filter_map(wish_of) {
         let _ = wishes.send(wish);
     }
 }

@@ -28,10 +28,10 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use crate::policy::{Policy, ValueTextError, parse_duration};
+use crate::policy::{ExampleRequest, Policy, ValueTextError, parse_duration};
 
+use super::fail;
 use super::policy::{ANY_SEED, PolicyError, load_with_files};
-use super::{fail, succeed};
 
 use error::DemoError;
 use failover::Failover;
@@ -98,34 +98,35 @@ impl Demo {
         let mut cluster = DemoCluster::start(policy)?;
         requests::record_identities(policy, cluster.nodes[0].addresses.admin)?;
 
+        let request = match self.policy {
+            None => shop::request(policy, shop::SEARCH),
+            Some(_) => requests::first_limited(policy, cluster.nodes[0].addresses.admin),
+        };
+
         let keyboard = Keyboard::open().map_err(DemoError::Input)?;
-        let traffic = self.welcome(policy, &cluster);
-        self.watch(&mut cluster, &traffic, &keyboard)
+        let screen = DemoScreen::open(self.welcome(policy, request.clone(), &cluster));
+
+        let nodes: Vec<_> = cluster.nodes.iter().map(|node| node.addresses.http).collect();
+        let traffic = request.map(|request| Traffic::start(&request, &nodes)).unwrap_or_default();
+        self.watch(&mut cluster, &traffic, keyboard, screen)
     }
 
-    /// Chooses the requests, prints the user's, and begins to send the customers'.
-    fn welcome(&self, policy: &Policy, cluster: &DemoCluster) -> Traffic {
-        let nodes = &cluster.nodes;
-        succeed(&welcome::console(nodes));
-
-        let sent = match self.policy {
-            None => shop::request(policy, shop::SEARCH),
-            Some(_) => requests::first_limited(policy, nodes[0].addresses.admin),
-        };
-        let Some(sent) = sent else {
-            succeed(NO_TRAFFIC);
-            return Traffic::default();
-        };
-
+    /// The text above the figures. `sent` is the customers' request.
+    fn welcome(
+        &self,
+        policy: &Policy,
+        sent: Option<ExampleRequest>,
+        cluster: &DemoCluster,
+    ) -> String {
+        let console = welcome::console(&cluster.nodes);
         let (invitation, pasted) = match self.policy {
             None => (shop::INVITATION, shop::request(policy, shop::ORDERS)),
-            Some(_) => ("The customers send this request. Paste it into another terminal:", None),
+            Some(_) => ("The customers send this request. Paste it into another terminal:", sent),
         };
-        let commands = welcome::commands(policy, pasted.as_ref().unwrap_or(&sent), nodes);
-        succeed(&format!("\n{invitation}\n{commands}"));
+        let Some(pasted) = pasted else { return format!("{console}\n\n{NO_TRAFFIC}") };
 
-        let http_addresses: Vec<_> = nodes.iter().map(|node| node.addresses.http).collect();
-        Traffic::start(&sent, &http_addresses)
+        let commands = welcome::commands(policy, &pasted, &cluster.nodes);
+        format!("{console}\n\n{invitation}\n{commands}")
     }
 
     /// Shows the figures and obeys the keys, until the demo ends.
@@ -133,26 +134,31 @@ impl Demo {
         &self,
         cluster: &mut DemoCluster,
         traffic: &Traffic,
-        keyboard: &Keyboard,
+        mut keyboard: Keyboard,
+        mut screen: DemoScreen,
     ) -> Result<(), DemoError> {
         let began_at = Instant::now();
-        let mut screen = DemoScreen::default();
-        let mut failover = Failover::NoneYet;
+        let mut failover = Failover::None;
         let mut next_kill_at = self.kill_every.map(|interval| began_at + interval);
 
         while self.ends_after.is_none_or(|time| began_at.elapsed() < time) {
             cluster.tend()?;
             failover.follow(cluster);
 
-            if next_kill_at.is_some_and(|at| at <= Instant::now())
-                && let Some(begun) = Failover::begin(cluster)
-            {
+            let mut is_kill_due = next_kill_at.is_some_and(|at| at <= Instant::now());
+            if is_kill_due && let Some(begun) = Failover::begin(cluster) {
                 failover = begun;
                 next_kill_at = self.kill_every.map(|interval| Instant::now() + interval);
+                is_kill_due = false;
+            }
+
+            let mut figures = self.figures(cluster, traffic, failover);
+            if is_kill_due {
+                figures.counts += "The next kill waits until all nodes are back.\n";
             }
 
             // A closed pipe ends the demo: its reader has seen enough.
-            if screen.show(&self.figures(cluster, traffic, failover)).is_err() {
+            if screen.show(&figures).is_err() {
                 break;
             }
 
@@ -163,6 +169,7 @@ impl Demo {
             match keyboard.next_wish(pause) {
                 Some(Wish::KillLeader) => next_kill_at = Some(Instant::now()),
                 Some(Wish::Quit) => break,
+                Some(Wish::Redraw) => screen.invalidate(),
                 None => {}
             }
         }

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use console::{Term, style, truncate_str};
 
+use crate::cli::succeed;
+
 use super::input::is_in_foreground;
 
 /// How often an output that is no terminal gets the figures while no node changes.
@@ -15,6 +17,7 @@ const KEYS: &str = "Press k to kill the leader, which comes back by itself, or q
 
 const ERASE_LINE: &str = "\r\x1b[K";
 const ERASE_BELOW: &str = "\x1b[J";
+const ERASE_SCREEN: &str = "\x1b[H\x1b[J";
 const ONE_LINE_UP: &str = "\x1b[A";
 
 /// The text that changes. Each of its lines ends with a newline.
@@ -26,6 +29,11 @@ pub(super) struct Figures {
 
 #[derive(Default)]
 pub(super) struct DemoScreen {
+    /// The text above the figures.
+    welcome: String,
+    /// The height and width for which the screen was drawn. With others, or `None`, the cursor's
+    /// place is unknown, so all is drawn again.
+    drawn_size: Option<(u16, u16)>,
     /// How many lines above the cursor the next figures overwrite.
     drawn_lines: usize,
     printed_nodes: String,
@@ -33,6 +41,16 @@ pub(super) struct DemoScreen {
 }
 
 impl DemoScreen {
+    pub(super) fn open(welcome: String) -> Self {
+        succeed(&welcome);
+        Self { welcome, drawn_size: Some(Term::stdout().size()), ..Self::default() }
+    }
+
+    /// Notes that another program has written to the terminal.
+    pub(super) fn invalidate(&mut self) {
+        self.drawn_size = None;
+    }
+
     pub(super) fn show(&mut self, figures: &Figures) -> io::Result<()> {
         let can_draw =
             is_in_foreground(&io::stdout()) && std::env::var("TERM").as_deref() != Ok("dumb");
@@ -60,8 +78,15 @@ impl DemoScreen {
     fn draw(&mut self, figures: &Figures) -> io::Result<()> {
         let text = format!("\n{}\n{}{}", figures.nodes, figures.counts, style(KEYS).bold());
 
-        // The cursor could not go back over lines that have wrapped, or have left the screen.
         let (height, width) = Term::stdout().size();
+        if self.drawn_size != Some((height, width)) {
+            write(ERASE_SCREEN)?;
+            succeed(&self.welcome);
+            self.drawn_size = Some((height, width));
+            self.drawn_lines = 0;
+        }
+
+        // The cursor could not go back over lines that have wrapped, or have left the screen.
         let hidden_lines = (text.lines().count() + 1).saturating_sub(height.into());
 
         let mut frame = ONE_LINE_UP.repeat(self.drawn_lines);

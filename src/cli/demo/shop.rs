@@ -1,5 +1,6 @@
 //! The demo's own policy. The demo knows what its limits promise, so it can say whether they hold.
 
+use crate::cli::text::count;
 use crate::policy::{ExampleRequest, Policy, Source};
 
 use super::tally::{LimitNumbers, SPAN, Tally};
@@ -29,9 +30,9 @@ pub(super) fn verdict(tallies: &[Tally]) -> String {
     let state = if busiest <= SEARCHES_PER_SPAN { "holds" } else { "WAS EXCEEDED" };
     let limit = format!("The limit of {SEARCHES_PER_SPAN} in {} s {state}.", SPAN.as_secs());
 
-    let allowed: u64 = tallies.iter().map(|tally| tally.allowed).sum();
+    let requests = count(tallies.iter().map(|tally| tally.allowed).sum(), "request");
     match tallies.iter().find(|tally| counted(tally) != tally.allowed) {
-        None => format!("{limit} Callers and cluster both count {allowed} requests."),
+        None => format!("{limit} Callers and cluster both count {requests}."),
         Some(tally) => format!(
             "{limit} THE COUNTS DIFFER: {} counts {}, the cluster {}.\n\
              They must, if you have asked in that name or changed its limits.",

@@ -5,6 +5,9 @@ use crate::cli::text::{count, dash, table};
 use super::nodes::{DemoNode, NodeState};
 use super::tally::{SPAN, Tally};
 
+/// How many of a customer's limits are shown.
+const LIMITS_SHOWN_MAX: usize = 2;
+
 pub(super) fn nodes(nodes: &[DemoNode]) -> String {
     let mut rows =
         vec![["NODE", "STATE", "PID", "CONSOLE", "HTTP", "REDIS", "BINARY"].map(String::from)];
@@ -26,7 +29,13 @@ pub(super) fn nodes(nodes: &[DemoNode]) -> String {
             node.addresses.binary.port().to_string(),
         ]);
     }
-    table(&rows, &[])
+    let mut text = table(&rows, &[]);
+
+    let running = nodes.iter().filter_map(DemoNode::pid).count();
+    if running <= nodes.len() / 2 {
+        text += "There is no majority, and so no exact decision, until the nodes come back.\n";
+    }
+    text
 }
 
 pub(super) fn customers(tallies: &[Tally]) -> String {
@@ -60,11 +69,18 @@ pub(super) fn customers(tallies: &[Tally]) -> String {
     text
 }
 
-/// For example `plan 312 of 100000 · rate 50 of 50`.
+/// The limits that are nearest to their quotas: `rate 50 of 50 · plan 312 of 100000`.
 fn limits(tally: &Tally) -> String {
-    let limits = tally.limits.iter().map(|limit| match limit.used().zip(limit.quota) {
-        Some((used, quota)) => format!("{} {used} of {quota}", limit.name),
-        None => format!("{} is unlimited", limit.name),
+    let mut limits: Vec<_> = tally.limits.iter().collect();
+    limits.sort_by(|one, other| other.used_fraction().total_cmp(&one.used_fraction()));
+
+    let texts = limits.iter().filter_map(|limit| {
+        let has_other_windows = limits.iter().filter(|other| other.name == limit.name).count() > 1;
+        let name = match &limit.window {
+            Some(window) if has_other_windows => format!("{}.{window}", limit.name),
+            _ => limit.name.clone(),
+        };
+        Some(format!("{name} {} of {}", limit.used()?, limit.quota?))
     });
-    limits.collect::<Vec<_>>().join(" · ")
+    texts.take(LIMITS_SHOWN_MAX).collect::<Vec<_>>().join(" · ")
 }

@@ -24,6 +24,7 @@ pub(super) struct CheckAnswer {
 #[derive(Clone, Deserialize)]
 pub(super) struct LimitNumbers {
     pub(super) name: String,
+    pub(super) window: Option<String>,
     /// Absent if the limit never denies, like `remaining`.
     #[serde(rename = "limit")]
     pub(super) quota: Option<u64>,
@@ -61,6 +62,11 @@ impl CheckAnswer {
 impl LimitNumbers {
     pub(super) fn used(&self) -> Option<u64> {
         Some(self.quota?.saturating_sub(self.remaining?))
+    }
+
+    /// From 0 to 1. It is 0 for a limit that never denies.
+    pub(super) fn used_fraction(&self) -> f64 {
+        self.used().unwrap_or(0) as f64 / self.quota.unwrap_or(1).max(1) as f64
     }
 }
 
