@@ -18,7 +18,7 @@ fn refused(line: &str, phrases: &[&str]) {
 fn help_groups_the_commands() {
     for word in ["--help", "-h", "help"] {
         let help = run(&mut command([word])).ok().stdout;
-        assert!(help.contains("\n\nBasic commands:\n  init  "), "{help}");
+        assert!(help.contains("\n\nBasic commands:\n  demo  "), "{help}");
         assert!(help.split("\n\n").all(|block| block.lines().count() <= 8), "{help}");
     }
 }

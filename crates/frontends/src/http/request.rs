@@ -1,5 +1,4 @@
-//! A request as the router gets it, from the [short way](super::short_way) or from hyper, and as
-//! its handler does.
+//! A request as the router gets it, from `short_way.rs` or from hyper, and as its handler does.
 
 use std::sync::Arc;
 
