@@ -207,7 +207,7 @@ const PROMISES: [Promise; 59] = [
          { send = 'GET /usage user=u', expect = 'allow', remaining = { l = 0 } },",
     ),
     Promise {
-        row: "a key that is unknown or missing gets 401",
+        row: "an API key that is unknown or missing gets 401",
         policy: "[api.a]\n{0}\n{1}\n{2}\nlimit.l = { per = ['account'], fixed = '2/min' }",
         test: "identities = [{ api_key = 'k', account = 'a' }]",
         steps: r#"{ send = 'GET / api_key=k', expect = 'allow' },
