@@ -114,7 +114,7 @@ impl ReadOnlyLog {
         self.state.purged
     }
 
-    /// The last entry that is recorded as committed. Later entries may be committed too, because a
+    /// How far the log says that it is committed. Later entries may be committed too, because a
     /// power failure may lose the record.
     pub fn committed(&self) -> Option<Position> {
         self.state.committed
