@@ -199,20 +199,21 @@ fn assert_opens_all(format: u8) {
 #[ignore = "needs the program of a release; .ci/long runs it"]
 fn format_4_refuses_totals_by_the_version_and_changes_nothing() {
     let kept = POLICY.replace("per =", "keep = '9day', per =");
-    assert_refuses(4, &kept, |daemon| daemon.ask(&["check", "shop", "GET /", "key=k2"]));
+    // A running limit that gains `keep` has a gap, and gaps came with format 6.
+    assert_refuses(4, 6, &kept, |daemon| daemon.ask(&["check", "shop", "GET /", "key=k2"]));
 }
 
 #[test]
 #[ignore = "needs the program of a release; .ci/run runs it"]
 fn format_6_refuses_holds_and_grants_by_the_version_and_changes_nothing() {
     let sold = format!("{POLICY}{SOLD}");
-    assert_refuses(6, &sold, |daemon| daemon.ask(&["reserve", "sold", "/", "user=ann"]).ok());
+    assert_refuses(6, 7, &sold, |daemon| daemon.ask(&["reserve", "sold", "/", "user=ann"]).ok());
     let grant = ["credits", "grant", "sold.credits", "user=ann", "5", "--id", "order-1"];
-    assert_refuses(6, &sold, |daemon| daemon.admin_command(&grant).ok());
+    assert_refuses(6, 7, &sold, |daemon| daemon.admin_command(&grant).ok());
 }
 
-/// Under the policy, `change` stores something in the format after this one.
-fn assert_refuses(format: u8, policy: &str, change: impl Fn(&Daemon) -> Output) {
+/// Under the policy, `change` stores something in the format `stored`, which is after `format`.
+fn assert_refuses(format: u8, stored: u8, policy: &str, change: impl Fn(&Daemon) -> Output) {
     let Some(old) = binary_of_format(format) else { return };
     let name = format!("going-back-refused-{format}");
     let Stored { directory, data, backup } = store(&name, CASES[0].0, binary());
@@ -223,7 +224,7 @@ fn assert_refuses(format: u8, policy: &str, change: impl Fn(&Daemon) -> Output) 
 
     let before = files(&data);
     let log = serve(&old, &data, &directory.write("old.toml", POLICY), &[]).err().unwrap();
-    assert!(log.contains(&format!("has format version {}", format + 1)), "{log}");
+    assert!(log.contains(&format!("has format version {stored}")), "{log}");
     assert!(files(&data) == before, "{log}");
     let restored = directory.0.join("restored").display().to_string();
     assert_eq!(run(&mut command_of(&old, ["restore", &backup, "--data", &restored])).code, 2);
