@@ -8,19 +8,22 @@ import asyncio
 import os
 import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
+from urllib.parse import parse_qs
 
 import tollkeeper
 from litellm.integrations.custom_logger import CustomLogger
 from litellm.proxy import common_request_processing, proxy_server
 from litellm.proxy._types import ProxyException, UserAPIKeyAuth
-from tollkeeper.litellm import catalog, estimates, fields, gate
+from tollkeeper.litellm import auth, catalog, estimates, fields, gate
 from tollkeeper.litellm.call import Bill, Call, end, log
 from tollkeeper.litellm.estimates import DEFAULT_MAX_TOKENS, LENGTH_FIELDS, PROMPT_FIELDS, count, prompt_tokens
 from tollkeeper.litellm.meters import Meters, MisnamedSum, UnknownMeters
+from tollkeeper.litellm.probes import Obstacle
+from tollkeeper.litellm.streams import Transcript
 from tollkeeper.litellm.usage import PARTS, Data, Usage, cached_tokens, costs, member
 
 API = os.environ.get("TOLLKEEPER_API", "litellm")
@@ -38,49 +41,133 @@ class Limiter(CustomLogger):
             tls=tollkeeper.certificates(tls) if tls else None,
             token=Path(token_file).read_text("utf-8-sig").strip() if token_file else None,
         )
-        gate.install(proxy_server.app.router)
+        is_watching = auth.watch(self._handle_authorized)
+        gate.install(proxy_server.app.router, self._check_anonymous if is_watching else None)
 
     async def async_pre_call_hook(
         self, user_api_key_dict: UserAPIKeyAuth, cache: object, data: Data, call_type: str
     ) -> Data:
+        key, model = user_api_key_dict, model_of(data)
         exchange = gate.exchanges.get()
-        if exchange is None or exchange.ended.is_set():
-            log.warning("a call of the type %s belongs to no open request, so it cannot be metered", call_type)
+        is_next_tool_call = exchange and exchange.kind == "mcp" and exchange.bill
+        if exchange is None or exchange.ended.is_set() or is_next_tool_call:
             with as_proxy_errors():
-                catalog.admit("internal")
+                await self._count_detached(exchange, key, model, call_type)
+            return data
+
+        if catalog.is_unmetered(exchange.kind):
+            with as_proxy_errors():
+                await self._reserve_request(exchange, key, model, exchange.kind)
             return data
 
         # LiteLLM comes here again for its own steps within a call, and if its own limiter chooses a fallback.
         if exchange.bill and (exchange.kind != catalog.METERED or exchange.bill.call_type != call_type):
             return data
 
-        key = user_api_key_dict
-        attributes = {
-            "method": exchange.scope.get("method", "GET"),
-            "path": key.request_route or "/",
-            "key": key.api_key,
-            "team": key.team_id,
-            "org": key.org_id,
-            "user": key.user_id,
-        }
         with as_proxy_errors():
-            is_exact = False
-            if exchange.kind == catalog.METERED:
-                obstacles = list(fields.obstacles(exchange.sent_fields(data), data, call_type))
-                for kind in (catalog.kind_of_call(call_type), *obstacles):
-                    catalog.admit(kind)
-                is_exact = not obstacles
+            kinds, is_metered = [], exchange.kind == catalog.METERED
+            if is_metered:
+                kinds = list(fields.obstacles(exchange.sent_fields(data), data, call_type))
                 prepare(data, call_type, key.team_id)
 
-            meters = Meters(self._client, API, LEASE, SENDS_PARTS)
-            exchange.bill = exchange.bill or Bill(meters, "", call_type, attributes, is_exact)
-            exchange.bill.id = data.get("litellm_call_id", "")
-            model = estimates.public_name(str(data.get("model") or ""))
-            if exchange.kind == catalog.METERED:
-                await reserve(exchange.bill, model, data)
+            meters = Meters(self._client, API, LEASE, SENDS_PARTS, is_metered)
+            bill = Bill(meters, "", call_type, attributes_of(exchange, key), is_metered and not kinds)
+            bill = exchange.bill = exchange.bill or bill
+            bill.id = data.get("litellm_call_id", "")
+            if is_metered:
+                kinds = filter(catalog.is_unmetered, (catalog.kind_of_call(call_type), *kinds))
+                bill.obstacles = [fields.call_obstacle(kind, data, call_type) for kind in kinds]
+                await reserve(bill, model, data)
             else:
-                await exchange.bill.reserve(model, Usage())
+                await bill.reserve(model, Usage())
         return data
+
+    async def _handle_authorized(self, key: UserAPIKeyAuth, body: Data) -> None:
+        """Limits an unmetered route before it runs, because the route may never call `async_pre_call_hook`."""
+        exchange = gate.exchanges.get()
+        if exchange is None or exchange.ended.is_set() or exchange.key:
+            return
+        exchange.key = key
+        if not catalog.is_unmetered(exchange.kind):
+            return
+
+        query = parse_qs(exchange.scope.get("query_string", b"").decode("latin-1"))
+        in_query = query.get("model", [""])[-1] if exchange.scope["type"] == "websocket" else ""
+        model = estimates.public_name(str(member(body, "model") or in_query))
+        with as_rejection(exchange):
+            if exchange.kind == "mcp":
+                # Tool calls count as requests. The other messages of an MCP session are free.
+                exchange.late_check = None
+                await self._check(attributes_of(exchange, key), "mcp", model)
+            else:
+                await self._reserve_request(exchange, key, model, exchange.kind)
+
+    async def _check_anonymous(self, exchange: gate.Exchange) -> None:
+        """Limits an unmetered route that responds without LiteLLM's authentication or hooks."""
+        with suppress(ProxyException), as_rejection(exchange):
+            await self._reserve_if_countable(exchange, "", exchange.kind)
+
+    async def _reserve_if_countable(self, exchange: gate.Exchange, model: str, kind: str) -> None:
+        """Lets a request pass uncounted if it lacks the attributes that the limits need, as an operator's may."""
+        key = exchange.key or UserAPIKeyAuth()
+        try:
+            await self._reserve_request(exchange, key, model, kind)
+        except tollkeeper.Refused as refused:
+            if refused.code != tollkeeper.Code.BAD_ATTRIBUTE:
+                raise
+            await self._check(attributes_of(exchange, key), kind, model)
+
+    async def _reserve_request(self, exchange: gate.Exchange, key: UserAPIKeyAuth, model: str, kind: str) -> None:
+        """Reserves one request and no usage. A later call replaces the reservation if it knows the key or the model."""
+        bill = exchange.bill or self._request_bill(exchange, key)
+        if key.api_key and not bill.attributes["key"]:
+            bill.attributes |= attributes_of(exchange, key)
+        elif exchange.bill and model in ("", bill.attributes["model"]):
+            return
+
+        if not catalog.uses_no_model(kind, exchange.scope):
+            bill.obstacles = [fields.route_obstacle(kind, model, exchange.scope["path"])]
+        # The bill is attached only if the call may pass, so that a retry by the route is checked again.
+        exchange.bill = None
+        try:
+            await bill.reserve(model, Usage())
+        except tollkeeper.Unavailable as error:
+            if not error.allowed:
+                raise
+        exchange.bill, exchange.late_check = bill, None
+
+    async def _check_route_fallback(self, model: str) -> None:
+        """Checks a fallback on an unmetered route, because other limits may apply to its model."""
+        exchange = gate.exchanges.get()
+        if exchange and exchange.bill and exchange.bill.obstacles and catalog.is_unmetered(exchange.kind):
+            with as_proxy_errors():
+                await self._check(exchange.bill.attributes, exchange.kind, estimates.public_name(model))
+
+    async def _count_detached(
+        self, exchange: gate.Exchange | None, key: UserAPIKeyAuth, model: str, call_type: str
+    ) -> None:
+        """Limits a call whose end the gate cannot observe. It counts as a request at once, and holds no permit."""
+        kind = "mcp" if catalog.kind_of_call(call_type) == "mcp" else "internal"
+        if kind == "internal":
+            log.warning("a call of the type %s belongs to no open request, so it cannot be metered", call_type)
+            if exchange and exchange.bill:
+                # The request that started this call is already counted.
+                await self._check(exchange.bill.attributes, kind, model)
+                return
+
+        bill = self._request_bill(exchange, key)
+        bill.obstacles = [fields.route_obstacle(kind, model, "")]
+        await bill.reserve(model, Usage())
+        await bill.close(Transcript(), 200)
+
+    def _request_bill(self, exchange: gate.Exchange | None, key: UserAPIKeyAuth) -> Bill:
+        meters = Meters(self._client, API, LEASE, SENDS_PARTS, sends_usage=False)
+        return Bill(meters, "", "", attributes_of(exchange, key), expects_usage=False)
+
+    async def _check(self, attributes: dict[str, str | None], kind: str, model: str) -> None:
+        if kind not in catalog.UNMETERED:
+            meters = Meters(self._client, API, LEASE, SENDS_PARTS)
+            await meters.check(attributes | {"model": model}, [fields.route_obstacle(kind, model, "")])
 
     async def async_filter_deployments(
         self, model: str, healthy_deployments: Any, messages: Any, request_kwargs: Data | None = None, **_: object
@@ -89,6 +176,8 @@ class Limiter(CustomLogger):
         data = request_kwargs or {}
         if data.get("fallback_depth") and (bill := bill_of(data)):
             await fall_back(bill, model, data | {"messages": messages or data.get("messages")})
+        elif data.get("fallback_depth"):
+            await self._check_route_fallback(model)
         return healthy_deployments
 
     async def async_pre_call_deployment_hook(self, kwargs: Data, call_type: object) -> Data:
@@ -96,24 +185,32 @@ class Limiter(CustomLogger):
             bill = getattr(gate.exchanges.get(), "bill", None)
             log.warning("call %r has started one of the `loops`, which cannot be metered", bill and bill.id)
             with as_proxy_errors():
-                catalog.admit("loops")
+                if bill:
+                    await self._check(bill.attributes, "loops", bill.attributes.get("model") or "")
+                    bill.obstacles.append(Obstacle("loops"))
+                else:
+                    await self._check(attributes_of(None, UserAPIKeyAuth()), "loops", model_of(kwargs))
 
+        # A fallback to a single deployment passes no filter.
+        model = member(kwargs.get("litellm_metadata") or kwargs.get("metadata"), "model_group")
+        is_unfiltered = kwargs.get("fallback_depth") and model and estimates.public_name(str(model)) != model
         if bill := bill_of(kwargs):
-            # A fallback to a single deployment passes no filter.
-            model = member(kwargs.get("litellm_metadata") or kwargs.get("metadata"), "model_group")
-            if kwargs.get("fallback_depth") and model and estimates.public_name(str(model)) != model:
+            if is_unfiltered:
                 await fall_back(bill, str(model), kwargs)
             bill.begin_attempt(kwargs, call_type)
             return kwargs
 
         warn_if_lost(kwargs)
+        if is_unfiltered:
+            await self._check_route_fallback(str(model))
 
-        # Some routes for administrators call a model, such as the test of a prompt.
+        # Some routes for administrators call a model without `async_pre_call_hook`, and so may unknown routes.
         exchange = gate.exchanges.get()
-        if exchange and exchange.kind == catalog.FREE and not exchange.ended.is_set() and not exchange.bill:
-            if catalog.kind_of_call(str(member(call_type, "value"))) == catalog.METERED:
+        if exchange and (exchange.kind == catalog.FREE or exchange.late_check) and not exchange.ended.is_set():
+            if not exchange.bill and catalog.kind_of_call(str(member(call_type, "value"))) == catalog.METERED:
+                kind = "internal" if exchange.kind == catalog.FREE else exchange.kind
                 with as_proxy_errors():
-                    catalog.admit("internal")
+                    await self._reserve_if_countable(exchange, model_of(kwargs), kind)
         return kwargs
 
     async def async_post_call_success_deployment_hook(
@@ -154,6 +251,22 @@ class Limiter(CustomLogger):
     ) -> dict[str, str] | None:
         call = call_of(data)
         return call.reservation.answer.response.headers if call else None
+
+
+def attributes_of(exchange: gate.Exchange | None, key: UserAPIKeyAuth) -> dict[str, str | None]:
+    scope = exchange.scope if exchange else {"method": "POST"}
+    return {
+        "method": scope.get("method", "GET"),
+        "path": key.request_route or scope.get("path", "/"),
+        "key": key.api_key,
+        "team": key.team_id,
+        "org": key.org_id,
+        "user": key.user_id,
+    }
+
+
+def model_of(data: Data) -> str:
+    return estimates.public_name(str(data.get("model") or ""))
 
 
 def bill_of(data: Data) -> Bill | None:
@@ -202,12 +315,9 @@ def prepare(data: Data, call_type: str, team: str | None) -> None:
 async def reserve(bill: Bill, model: str, data: Data) -> None:
     # Counting the tokens of a long prompt would hold up other calls.
     estimate = await asyncio.to_thread(estimates.estimate, model, data, bill.call_type, bill.attributes["team"])
-    await bill.reserve(model, estimate)
+    has_tokens = fields.has_tokens(data, bill.call_type)
+    await bill.reserve(model, estimate, [] if has_tokens else [Obstacle("no_tokens", PARTS)])
     current.set(bill.call)
-
-    meters = bill.call.reservation.answer.granted.keys()
-    if meters & PARTS and "microdollars" not in meters and not fields.has_tokens(data, bill.call_type):
-        catalog.admit("no_tokens")
 
 
 async def fall_back(bill: Bill, model: str, data: Data) -> None:
@@ -234,6 +344,17 @@ def as_proxy_errors() -> Iterator[None]:
         log.error("cannot reserve: %s", error)
         if not (isinstance(error, tollkeeper.Unavailable) and error.allowed):
             raise refusal("the limits cannot be checked", "api_error", 503) from None
+
+
+@contextmanager
+def as_rejection(exchange: gate.Exchange) -> Iterator[None]:
+    """Makes the gate send the error, because routes would report it as a failed authentication."""
+    try:
+        with as_proxy_errors():
+            yield
+    except ProxyException as error:
+        exchange.rejection = gate.Rejection(error.status_code, error.type, error.message, exchange.denial_headers)
+        raise
 
 
 def refusal(message: str, kind: str, status: int, headers: dict[str, str] | None = None) -> ProxyException:

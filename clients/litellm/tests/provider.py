@@ -25,7 +25,7 @@ PRICES = {"input": 2, "cached": 1, "output": 10, "pictures": 40_000, "characters
 FIELDS = {
     "chat/completions": (
         "model messages",
-        "max_tokens max_completion_tokens stream stream_options n tools top_k metadata",
+        "max_tokens max_completion_tokens stream stream_options n tools top_k metadata user",
     ),
     "completions": ("model prompt", "max_tokens stream stream_options"),
     "responses": ("model input", "max_output_tokens stream background include store metadata"),
@@ -140,6 +140,20 @@ def other(api, body):
     return {"id": "m", "model": "omni-moderation-latest", "results": []}, {}
 
 
+def mcp(body):
+    """Responds as an MCP server with one tool."""
+    results = {
+        "initialize": {
+            "protocolVersion": "2025-06-18",
+            "capabilities": {"tools": {}},
+            "serverInfo": {"name": "tools", "version": "1"},
+        },
+        "tools/list": {"tools": [{"name": "greet", "inputSchema": {"type": "object"}}]},
+        "tools/call": {"content": [{"type": "text", "text": "greetings"}]},
+    }
+    return {"jsonrpc": "2.0", "id": body["id"], "result": results.get(body["method"], {})}
+
+
 class Provider(ThreadingHTTPServer):
     request_queue_size = 64
 
@@ -175,10 +189,16 @@ class Handler(BaseHTTPRequestHandler):
             super().handle()
 
     def do_GET(self):
+        if self.path == "/mcp":
+            return self.answer(b"", 405)
+        if "assistants" in self.path:
+            return self.answer({"object": "list", "data": []})
         self.answer(responses({"model": "gpt-4o"})[0])
 
     def do_POST(self):
         body = self.body()
+        if self.path == "/mcp":
+            return self.answer(mcp(body)) if "id" in body else self.answer(b"", 202)
         self.server.bodies.append(body)
         mood = self.path.split("/")[1]
         try:

@@ -75,6 +75,7 @@ def models(url):
     yield model("falls-back", "openai/gpt-4o", "down")
     yield model("mute", "openai/gpt-4o", "mute")
     yield model("impatient", "openai/gpt-4o", "stuck", timeout=0.5)
+    yield model("endless", "openai/gpt-4o", max_tokens=-1)
     yield model("small", "openai/gpt-4")
     yield model("instruct", "text-completion-openai/gpt-3.5-turbo-instruct")
     yield model("embed", "openai/text-embedding-3-small")
@@ -103,6 +104,7 @@ class Proxy:
         (self.folder / "policy.toml").write_text(POLICY)
         flags = ["--for-tests", "--listen", self.server, "--admin", admin, "--policy", "policy.toml"]
         self.admin = self.start([os.path.abspath(os.environ["TOLLKEEPER"]), "serve", *flags], admin, "/readyz", {})
+        self.server_process = self.last_process
 
         config = {
             "model_list": list(models(self.provider.url)),
@@ -111,6 +113,11 @@ class Proxy:
                 "disable_cooldowns": True,
                 "fallbacks": [{"falls-back": ["claude"]}],
                 "content_policy_fallbacks": [{"gpt-filtered": ["claude"]}],
+            },
+            "mcp_servers": {"tools": {"url": f"{self.provider.url}/mcp", "transport": "http", "allow_all_keys": True}},
+            "assistant_settings": {
+                "custom_llm_provider": "openai",
+                "litellm_params": {"api_base": f"{self.provider.url}/well", "api_key": "none"},
             },
             "general_settings": {"custom_auth": "keys.find", "master_key": "sk-" + os.urandom(16).hex()},
             "litellm_settings": {
@@ -125,7 +132,7 @@ class Proxy:
         shutil.copy(Path(__file__).with_name("hooks.py"), self.folder)
         shutil.copy(CLIENTS / "litellm/tollkeeper_litellm.py", self.folder)
 
-        variables |= OFFLINE | {"TOLLKEEPER_SERVER": self.server, "TOLLKEEPER_TIMEOUT": "60"}
+        variables = OFFLINE | {"TOLLKEEPER_SERVER": self.server, "TOLLKEEPER_TIMEOUT": "60"} | variables
         variables["PYTHONPATH"] = f"{self.folder}:{CLIENTS / 'python'}"
         for name in ("OPENAI", "ANTHROPIC", "GEMINI"):
             variables |= {f"{name}_API_BASE": f"{self.provider.url}/well", f"{name}_API_KEY": "none"}
@@ -138,7 +145,7 @@ class Proxy:
         path = self.folder / f"{Path(command[0]).name}.log"
         with path.open("w") as log:
             process = subprocess.Popen(command, cwd=self.folder, env=os.environ | variables, stdout=log, stderr=log)
-        self.stack.enter_context(process)
+        self.last_process = self.stack.enter_context(process)
         self.stack.callback(process.kill)
         client = httpx.Client(base_url=f"http://{address}", timeout=PATIENCE, trust_env=False)
         client.headers["Connection"] = "close"
@@ -153,6 +160,11 @@ class Proxy:
         self.stack.enter_context(client)
         until(is_ready)
         return client
+
+    def apply(self, policy):
+        files = [{"name": "policy.toml", "text": policy}]
+        response = self.admin.post("/v1/policy", json={"origin": "test", "files": files})
+        assert response.is_success, response.text
 
     def totals(self, api, **attributes):
         response = self.admin.post("/v1/history/totals", json={"api": api, "attributes": attributes})

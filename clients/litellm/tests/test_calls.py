@@ -4,6 +4,7 @@ import asyncio
 import base64
 import io
 import os
+import signal
 import sys
 import typing
 import unittest
@@ -15,6 +16,7 @@ from importlib import import_module
 import httpx
 from provider import LENGTHS, totals
 from proxy import CLIENTS, OFFLINE, Proxy, until
+from websockets.sync.client import connect
 
 sys.path.insert(0, str(CLIENTS / "python"))
 os.environ.update(OFFLINE)
@@ -58,6 +60,12 @@ def transcription(model, **more):
         file.writeframes(bytes(16000))
     files = {"file": ("a.wav", sound.getvalue())}
     return {"method": "POST", "url": "/v1/audio/transcriptions", "data": {"model": model, **more}, "files": files}
+
+
+def handshake(path):
+    headers = {"Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Version": "13"}
+    headers["Sec-WebSocket-Key"] = base64.b64encode(bytes(16)).decode()
+    return {"method": "GET", "url": f"{path}?model=gpt", "headers": headers}
 
 
 def showing(**part):
@@ -104,9 +112,11 @@ METERED = {
     "plain transcript by seconds": transcription("whisper", response_format="text"),
     "transcript by tokens": transcription("transcribe"),
     "rerank": post("/v1/rerank", model="rerank", query="a", documents=["b"]),
+    "test of a prompt": post("/prompts/test", dotprompt_content="---\nmodel: gpt\n---\nUser: hello"),
     "filtered answer and its fallback": chat("gpt-filtered"),
 }
 PASS_THROUGH = message("claude-sonnet-4-5") | {"url": "/anthropic/v1/messages"}
+LIST_ASSISTANTS = {"method": "GET", "url": "/v1/assistants"}
 REFUSED = [
     ("pass_through", PASS_THROUGH),
     ("pass_through", chat() | {"url": "/openai_passthrough/v1/chat/completions"}),
@@ -116,6 +126,10 @@ REFUSED = [
     ("batches", post("/v1/batches", input_file_id="f")),
     ("videos", post("/v1/videos", model="gpt", prompt="a gate")),
     ("realtime", post("/v1/realtime/client_secrets", model="gpt")),
+    ("route:private_route", post("/custom/private")),
+    ("route:public_route", post("/custom/public")),
+    ("route:model_route", post("/custom/model")),
+    ("mcp", post("/mcp/", jsonrpc="2.0", id=1, method="tools/list")),
     ("several_models", chat("gpt,claude")),
     ("background", response(background=True)),
     ("extra_body", response(extra_body={"background": True})),
@@ -138,12 +152,14 @@ REFUSED = [
 class Calls(unittest.TestCase):
     api = "litellm"
     unmetered = ""
+    timeout = 60
 
     @classmethod
     def setUpClass(cls):
         stack = ExitStack()
         cls.addClassCleanup(stack.close)
-        cls.proxy = Proxy(stack, TOLLKEEPER_API=cls.api, TOLLKEEPER_UNMETERED=cls.unmetered)
+        variables = {"TOLLKEEPER_UNMETERED": cls.unmetered, "TOLLKEEPER_TIMEOUT": str(cls.timeout)}
+        cls.proxy = Proxy(stack, TOLLKEEPER_API=cls.api, **variables)
         cls.provider = cls.proxy.provider
         cls.client = stack.enter_context(import_module("tollkeeper").Client(cls.proxy.server, timeout=60))
         cls.kinds = 0
@@ -329,6 +345,7 @@ class ByDefault(Calls):
         cases = [(chat(), 4096), (response(), 4096), (chat(max_tokens=5000), 5000)]
         cases += [(api(f"{model}-short"), 256) for api in (chat, response) for model in ("gpt", "claude")]
         cases.append((chat("gpt-short", max_tokens=None), 256))
+        cases.append((chat("endless"), 4096))
         cases.append((chat("gpt-down", fallbacks=["gpt-short"]), 256))
         cases.append((post("/v1/messages", model="claude", messages=HELLO), 4096))
         for request, length in cases:
@@ -390,12 +407,14 @@ class ByDefault(Calls):
                 self.assertEqual((self.provider.bodies, self.charged()), ([], {}))
 
     def test_websockets_are_refused(self):
-        headers = {"Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Version": "13"}
-        headers["Sec-WebSocket-Key"] = base64.b64encode(bytes(16)).decode()
         for path in ("/v1/realtime", "/v1/responses"):
             with self.kind(path):
-                request = {"method": "GET", "url": f"{path}?model=gpt", "headers": headers}
-                self.assertIn("`realtime`", self.send(request, 403).text)
+                self.assertIn("`realtime`", self.send(handshake(path), 403).text)
+
+    def test_reading_a_stored_object_costs_one_request(self):
+        with self.kind("assistants"):
+            self.send(LIST_ASSISTANTS)
+            self.assertEqual(self.charged(), {"requests": 1})
 
 
 class WithExceptions(Calls):
@@ -446,6 +465,163 @@ class WeightedPlan(Calls):
             with self.kind(name):
                 self.assertIn("`no_tokens`", self.send(METERED[name], 403).text)
                 self.assertEqual((self.provider.bodies, self.charged()), ([], {}))
+
+
+class WithoutUsageLimits(Calls):
+    """A call that cannot be metered passes if no limit that applies to it needs its usage."""
+
+    timeout = 10
+    policy = """schema = 1
+[api.litellm]
+log_attrs = ["team"]
+headers.preset = "openai"
+headers.from = { requests = "requests" }
+limit.open = { per = ["team"], concurrent = 100, lease = "10min" }
+limit.requests = { per = ["team"], calendar = "2/month", keep = "90day" }
+"""
+    tokens = 'limit.tokens = { per = ["team"], meter = "tokens", sliding = "20000/hour", %s }'
+    served = (
+        PASS_THROUGH,
+        message("claude-sonnet-4-5", stream=True) | {"url": "/anthropic/v1/messages"},
+        content() | {"url": "/gemini/v1beta/models/gemini-2.5-flash:generateContent?key=sk-TEAM"},
+        chat(priority=0) | {"url": "/queue/chat/completions"},
+        LIST_ASSISTANTS,
+        post("/custom/private"),
+        chat("gpt,claude"),
+        response(background=True),
+        chat(extra_body={"model": "o1-pro"}),
+        chat(stream=1),
+        transcription("transcribe", response_format="text"),
+        post("/v1/audio/speech", model="voice", input="hello", voice="alloy"),
+        chat(custom_llm_provider="openai"),
+        chat("gpt-down", fallbacks=[{"model": "gpt", "max_tokens": 100}]),
+        chat(messages=showing(type="text", text="go round")),
+    )
+
+    def apply(self, more=""):
+        self.proxy.apply(self.policy + more)
+
+    def assert_limited(self, request):
+        request = request | {"url": request["url"].replace("TEAM", self.team)}
+        for remaining in ("1", "0"):
+            self.assertEqual(self.send(request).headers["x-ratelimit-remaining-requests"], remaining)
+        sent = len(self.provider.bodies)
+        denial = self.send(request, 429)
+        self.assertIn("Retry-After", denial.headers)
+        self.assertEqual(denial.headers["x-ratelimit-remaining-requests"], "0")
+        self.assertEqual((len(self.provider.bodies), self.charged()), (sent, {"requests": 2}))
+
+    def test_each_kind_counts_as_one_request(self):
+        for more in ("", self.tokens % 'on = { team = "other" }'):
+            self.apply(more)
+            for request in self.served:
+                with self.kind(request["url"], request.get("json"), more):
+                    self.assert_limited(request)
+
+    def test_a_websocket_holds_a_permit_and_counts_as_one_request(self):
+        self.apply()
+        with self.kind("websocket"):
+            url = str(self.proxy.http.base_url.copy_with(scheme="ws", raw_path=b"/v1/responses"))
+            who = {"method": "POST", "path": "/", "team": self.team}
+            for count in (1, 2):
+                with connect(url, additional_headers={"Authorization": f"Bearer sk-{self.team}"}, proxy=None):
+                    self.assertEqual(self.client.peek(self.api, who).limits["open"].remaining, 99)
+                self.assertEqual(self.charged(), {"requests": count})
+            self.assertIn("Retry-After", self.send(handshake("/v1/realtime"), 429).headers)
+
+    def test_a_route_without_a_caller_is_counted_if_the_limits_allow_that(self):
+        with self.kind("limits per team"):
+            self.apply()
+            self.send(post("/custom/public"))
+            self.send(post("/custom/model"))
+            self.assertEqual(self.charged(), {})
+        with self.kind("shared limit"):
+            self.proxy.apply('schema = 1\napi.litellm.limit.shared = { sliding = "1/hour" }')
+            self.send(post("/custom/model"))
+            self.send(post("/custom/public"), 429)
+
+    def test_only_tool_calls_count_in_an_mcp_session(self):
+        headers = {"Accept": "application/json, text/event-stream"}
+
+        def rpc(method, **params):
+            return self.send(post("/mcp/", jsonrpc="2.0", id=1, method=method, params=params) | {"headers": headers})
+
+        self.apply()
+        with self.kind("mcp"):
+            client = {"name": "test", "version": "1"}
+            opened = rpc("initialize", protocolVersion="2025-06-18", capabilities={}, clientInfo=client)
+            headers |= {name: value for name, value in opened.headers.items() if name == "mcp-session-id"}
+            self.assertIn("greet", rpc("tools/list").text)
+            self.assertEqual(self.charged(), {})
+            results = ["greetings" in rpc("tools/call", name="tools-greet", arguments={}).text for _ in range(3)]
+            self.assertEqual((results, self.charged()), ([True, True, False], {"requests": 2}))
+
+    def test_a_token_limit_on_one_model_refuses_only_calls_that_may_use_it(self):
+        self.apply(self.tokens % 'on = { model = "claude" }')
+        for request in (response(background=True), chat("gpt,gemini"), self.served[2], LIST_ASSISTANTS):
+            with self.kind("passes", request["url"]):
+                self.assert_limited(request)
+
+        refused = [
+            response("claude", background=True),
+            chat("gpt,claude"),
+            chat(extra_body={"model": "claude-sonnet-4-5"}),
+            PASS_THROUGH,
+            post("/v1/batches", input_file_id="f", model="gpt"),
+            handshake("/v1/responses"),
+        ]
+        for request in refused:
+            with self.kind("refused", request):
+                self.send(request, 403)
+                self.assertEqual((self.provider.bodies, self.charged()), ([], {}))
+        queued = chat("falls-back", priority=0) | {"url": "/queue/chat/completions"}
+        for request in (response("falls-back", background=True), queued):
+            with self.kind("fallback", request["url"]):
+                self.assertFalse(self.proxy.http.request(**request).is_success)
+                self.assertEqual((len(self.provider.bodies), self.provider.served, self.charged()), (1, [], {}))
+
+    def test_several_models_cannot_evade_a_request_limit_per_model(self):
+        self.apply('limit.each = { per = ["team", "model"], sliding = "5/hour" }')
+        with self.kind("several models"):
+            self.send(chat("gpt,gpt"), 403)
+            self.assert_limited(response(background=True))
+
+    def test_a_call_whose_price_is_unknown_passes_a_token_limit(self):
+        unmeasurable = transcription("whisper", response_format="text") | {"files": {"file": ("a.mp3", b"noise")}}
+        with self.kind("tokens"):
+            self.apply(self.tokens % 'mode = "enforce"')
+            self.assert_limited(unmeasurable)
+        with self.kind("money"):
+            self.apply('limit.money = { meter = "microdollars", sliding = "20000/hour" }')
+            self.assertIn("`plain_transcripts`", self.send(unmeasurable, 403).text)
+
+    def test_a_weighted_plan_for_text_does_not_refuse_speech(self):
+        plan = 'limit.plan = { on = { model = "gpt*" }, meter = "price", sliding = "20000/hour" }'
+        self.apply(f"meter.price = {{ input = 2, output = 10 }}\n{plan}")
+        with self.kind("speech"):
+            self.assert_limited(METERED["speech"])
+
+    def test_a_policy_change_applies_to_the_next_call(self):
+        steps = [("", 200), ('mode = "enforce"', 403), ('mode = "shadow"', 200), ('on = "/anthropic/*"', 403)]
+        steps += [('except = "/anthropic/*"', 200), ('mode = "off"', 200)]
+        for keys, status in steps:
+            with self.kind(keys):
+                self.apply(keys and self.tokens % keys)
+                self.send(PASS_THROUGH, status)
+                self.assertEqual(self.charged(), {"requests": 1} if status == 200 else {})
+
+    def test_when_unavailable_decides_without_a_server(self):
+        for setting, status in (("allow", 200), ("deny", 503)):
+            with self.kind(setting):
+                self.apply(self.tokens % f'when_unavailable = "{setting}"')
+                # The client reloads the setting in the background once a reservation shows the new policy.
+                self.send(chat())
+                self.send(chat())
+                self.proxy.server_process.send_signal(signal.SIGSTOP)
+                try:
+                    self.send(PASS_THROUGH, status)
+                finally:
+                    self.proxy.server_process.send_signal(signal.SIGCONT)
 
 
 class Catalog(unittest.TestCase):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections.abc import Collection
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -19,6 +20,7 @@ import tollkeeper
 
 from . import estimates, upstream, usage
 from .meters import Meters
+from .probes import Obstacle
 from .streams import Transcript
 from .usage import Data, Usage
 
@@ -55,12 +57,14 @@ class Bill:
     id: str
     call_type: str
     attributes: dict[str, str | None]
-    # False if the operator lets the call pass although its usage may stay unknown.
+    # False if the call passes although its usage may stay unknown.
     expects_usage: bool
     call: Call | None = None
     estimate: Usage = field(default_factory=Usage)
     failure: Exception | None = None
     is_closed: bool = False
+    # Checked again for each fallback, because other limits may apply to its model.
+    obstacles: list[Obstacle] = field(default_factory=list)
 
     _used: Usage = field(default_factory=Usage)
     _is_booked: bool = False
@@ -75,17 +79,16 @@ class Bill:
     _logged: Usage | None = None
     _has_log: asyncio.Event = field(default_factory=asyncio.Event)
 
-    async def reserve(self, model: str, estimate: Usage) -> None:
+    async def reserve(self, model: str, estimate: Usage, model_obstacles: Collection[Obstacle] = ()) -> None:
         """Reserves for the first model or a fallback. The model before it is charged what it has served."""
         if self.call:
             self._requests = 0 if self.call.is_answered else self._requests
             await self._settle()
 
         self.estimate = estimate
-        self.call = Call(
-            self.id, await self.meters.reserve(self.attributes | {"model": model}, estimate, self._requests)
-        )
         self.attributes["model"] = model
+        obstacles = [*self.obstacles, *model_obstacles]
+        self.call = Call(self.id, await self.meters.reserve(dict(self.attributes), estimate, self._requests, obstacles))
 
     def owns(self, params: Data) -> bool:
         ids = (params.get("litellm_call_id"), usage.member(params.get("litellm_logging_obj"), "litellm_call_id"))

@@ -1,9 +1,11 @@
 """Lists LiteLLM's routes and call types by kind.
 
-A kind is METERED, FREE, or the name by which TOLLKEEPER_UNMETERED lets it pass. What the lists lack is refused.
+A kind is METERED, FREE, or the name by which TOLLKEEPER_UNMETERED lets it pass. A route or call type that the lists
+lack cannot be metered.
 """
 
 import os
+from collections.abc import Mapping
 
 METERED = "metered"
 FREE = "free"
@@ -11,21 +13,42 @@ FREE = "free"
 HEALTH = "health"
 
 UNMETERED = frozenset(os.environ.get("TOLLKEEPER_UNMETERED", "").replace(",", " ").split())
+OBJECT_APIS = (
+    "agents",
+    "assistants",
+    "batches",
+    "containers",
+    "evals",
+    "fine_tuning",
+    "interactions",
+    "skills",
+    "vector_stores",
+    "videos",
+)
 
 
 class Unmeterable(Exception):
-    """The cost of a request cannot be known, and the operator has not let it pass."""
+    """A limit needs usage that the adapter cannot measure, and the operator has not let the call pass."""
 
     def __init__(self, kind: str) -> None:
         super().__init__(
-            f"Tollkeeper cannot meter calls with `{kind}`; "
+            f"Tollkeeper cannot meter calls with `{kind}`, and a limit depends on their usage; "
             f"to let them pass unmetered, add `{kind}` to the proxy's TOLLKEEPER_UNMETERED"
         )
 
 
 def admit(kind: str) -> None:
-    if kind not in (METERED, FREE, HEALTH) and kind not in UNMETERED:
+    if is_unmetered(kind) and kind not in UNMETERED:
         raise Unmeterable(kind)
+
+
+def is_unmetered(kind: str) -> bool:
+    return kind not in (METERED, FREE, HEALTH)
+
+
+def uses_no_model(kind: str, scope: Mapping[str, object]) -> bool:
+    """Returns whether the request only reads or deletes a stored object, such as a batch."""
+    return kind in OBJECT_APIS and scope["type"] == "http" and scope["method"] in ("GET", "HEAD", "DELETE")
 
 
 def _by_name(kinds: dict[str, str]) -> dict[str, str]:
@@ -72,7 +95,7 @@ FUNCTIONS = _by_name(
     {
         METERED: """chat_completion completion embeddings audio_speech audio_transcriptions responses_api
             cursor_chat_completions compact_response rerank image_generation image_edit_api anthropic_response
-            google_generate_content google_stream_generate_content""",
+            google_generate_content google_stream_generate_content test_prompt""",
         FREE: """moderations cursor_model_list get_response delete_response cancel_response get_response_input_items
             responses_input_tokens google_count_tokens count_tokens event_logging_batch token_counter home get_routes
             fallback_login login login_v2 login_v3 login_v3_exchange onboarding claim_onboarding_link get_logo_url

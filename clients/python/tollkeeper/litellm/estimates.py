@@ -43,6 +43,8 @@ class Deployment:
         name = str(own.get("base_model") or params.get("model"))
         listed = litellm.model_cost.get(name.partition("/")[2], {})
         exact = {key: value for key, value in litellm.model_cost.get(name, {}).items() if value is not None}
+        # Some providers take a negative length to mean no limit.
+        params = {field: value for field, value in params.items() if not is_negative_length(field, value)}
         return cls(params, listed | exact | own | prices)
 
     def priced(self, prompt: int, answer: int) -> Usage:
@@ -66,6 +68,19 @@ def public_name(model: str) -> str:
             if model in (entry["litellm_params"]["model"], member(entry.get("model_info"), "id")):
                 return str(entry["model_name"])
     return model
+
+
+def model_names() -> frozenset[str]:
+    router = proxy_server.llm_router
+    return frozenset(router.model_names if router else ())
+
+
+def aliases(model: str) -> frozenset[str]:
+    """Returns the model's public name, and those of the deployments that the provider knows by this name."""
+    router = proxy_server.llm_router
+    entries = router.model_list if router else []
+    names = [entry["model_name"] for entry in entries if entry["litellm_params"]["model"].partition("/")[2] == model]
+    return frozenset([public_name(model), *names])
 
 
 def estimate(model: str, data: Data, call_type: str, team: str | None = None) -> Usage:
@@ -105,6 +120,10 @@ def require_length(data: Data, team: str | None) -> None:
 
 def bound(params: Data, deployment: Deployment, call_type: str, prompt: int) -> None:
     """Adds a length to the parameters of one attempt, which include those of its deployment."""
+    for name in LENGTH_FIELDS.values():
+        if is_negative_length(name, params.get(name)):
+            del params[name]
+
     field = LENGTH_FIELDS.get(call_type)
     if not field or given_length(params, call_type):
         return
@@ -124,6 +143,10 @@ def bound(params: Data, deployment: Deployment, call_type: str, prompt: int) -> 
         field = next((name for name in (field, "max_tokens") if name in supported), None)
     if field:
         params[field] = max(length, RESPONSE_TOKENS_MIN) if call_type == "aresponses" else length
+
+
+def is_negative_length(field: str, value: object) -> bool:
+    return field in LENGTH_FIELDS.values() and isinstance(value, int) and value < 0
 
 
 def given_length(params: Data, call_type: str) -> int:

@@ -10,7 +10,8 @@ from litellm.litellm_core_utils.audio_utils.utils import calculate_request_durat
 from litellm.proxy import proxy_server
 from litellm.types.utils import all_litellm_params
 
-from .estimates import TEXT_CALLS, Deployment, deployments, public_name
+from .estimates import TEXT_CALLS, Deployment, aliases, deployments, model_names, public_name
+from .probes import Obstacle
 from .usage import Data, member
 
 FALLBACKS = ("fallbacks", "context_window_fallbacks", "content_policy_fallbacks")
@@ -30,6 +31,24 @@ PRICED = """model models messages prompt input contents documents stream stream_
 MEDIA = ("image_generation", "aimage_edit", "transcription", "aspeech")
 # With this setting, LiteLLM compacts a conversation by a call of its own.
 SUMMARY_MODEL = "context_management_summary_model"
+
+# These kinds can send a call to any model, in place of the model that it names.
+REROUTING = (
+    "fallback_options",
+    "user_config",
+    "router_settings_override",
+    "deployment_id",
+    "model_list",
+    "model_alias_map",
+    "context_window_fallback_dict",
+)
+# These kinds can call any model in addition.
+NESTED_CALLS = ("advisor", "summaries", "silent_model")
+# These kinds use the model that the request names. Others, such as batches, take it from a stored object.
+BOUND_TO_MODEL = ("pass_through", "realtime", "queue", "videos", "ocr", "decisions", "internal", "loops")
+MONEY = frozenset(["microdollars"])
+# Pass-through routes of Gemini, Vertex AI, Bedrock and Azure name the model in the path.
+MODEL_IN_PATH = re.compile(r"/(?:models?|deployments)/([^/]+?)(?::[A-Za-z]+)?(?:/|$)")
 
 
 def obstacles(sent: Data, data: Data, call_type: str) -> Iterator[str]:
@@ -64,6 +83,35 @@ def obstacles(sent: Data, data: Data, call_type: str) -> Iterator[str]:
             yield "advisor"
         if isinstance(tool, dict) and _is_intercepted(tool):
             yield "loops"
+
+
+def call_obstacle(kind: str, data: Data, call_type: str) -> Obstacle:
+    """Describes which meters and models one of the `obstacles` of a call hides."""
+    extra = data.get("extra_body")
+    if kind == "several_models":
+        models = frozenset(public_name(name.strip()) for name in str(data["model"]).split(","))
+        return Obstacle(kind, other_models=models, replaces_model=True)
+    if kind in REROUTING or (kind == "extra_body" and (not isinstance(extra, dict) or "models" in extra)):
+        return Obstacle(kind, other_models=model_names(), replaces_model=True)
+    if kind == "extra_body" and (model := member(extra, "model")):
+        return Obstacle(kind, other_models=aliases(str(model)), replaces_model=True)
+    if kind in NESTED_CALLS:
+        return Obstacle(kind, other_models=model_names())
+
+    is_price = "cost_per_" in kind or "token_cost" in kind
+    is_media = kind in ("plain_transcripts", "speech_by_length", "stream", "extra_body")
+    if is_price or (is_media and not has_tokens(data, call_type)):
+        return Obstacle(kind, MONEY)
+    return Obstacle(kind)
+
+
+def route_obstacle(kind: str, model: str, path: str) -> Obstacle:
+    """Describes a route that cannot be metered. Unless the call is bound to a model, it may use any model."""
+    names = [name for name in (model, *MODEL_IN_PATH.findall(path)) if name]
+    # Each message on a WebSocket for responses names its own model.
+    if not names or kind not in BOUND_TO_MODEL or (kind == "realtime" and path.endswith("/responses")):
+        return Obstacle(kind, other_models=model_names())
+    return Obstacle(kind, other_models=frozenset(alias for name in names for alias in aliases(name)))
 
 
 def has_tokens(data: Data, call_type: str) -> bool:

@@ -22,6 +22,16 @@ POLICY_VIOLATION = 1008
 
 
 @dataclass
+class Rejection:
+    """An error response that the gate sends in place of the route's response."""
+
+    status: int
+    kind: str
+    message: str
+    headers: dict[str, str] = field(default_factory=dict)
+
+
+@dataclass
 class Exchange:
     """One request and its response."""
 
@@ -35,6 +45,10 @@ class Exchange:
     denial_headers: dict[str, str] = field(default_factory=dict)
     transcript: Transcript = field(default_factory=Transcript)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
+    key: Any = None  # Set once LiteLLM has authorized the caller.
+    # Decides on an unmetered route that is about to respond without having been checked.
+    late_check: "Check | None" = None
+    rejection: Rejection | None = None
 
     def sent_fields(self, data: Data) -> Data:
         """The fields of `data` that came from the caller, and not from LiteLLM or its config."""
@@ -49,8 +63,16 @@ class Exchange:
         return message
 
     async def send(self, message: Any) -> None:
+        is_accepted = message["type"] == "websocket.accept"
+        if self.late_check and (is_accepted or message.get("status", HTTPStatus.BAD_REQUEST) < HTTPStatus.BAD_REQUEST):
+            await self.late_check(self)
+        if self.rejection:
+            return
+
         if message["type"] == "http.response.start":
             self._begin_response(message)
+        elif is_accepted:
+            self.status = HTTPStatus.SWITCHING_PROTOCOLS
         elif self.is_stream and self.kind == catalog.METERED:
             self.transcript.feed(message.get("body", b""))
 
@@ -65,21 +87,27 @@ class Exchange:
         self.status = message["status"]
         self.is_stream = b"event-stream" in headers.get(b"content-type", b"")
 
-        if message["status"] >= 400:
-            ours = [(name.lower().encode(), value.encode()) for name, value in self.denial_headers.items()]
+        limit_headers = self.denial_headers if message["status"] >= 400 else {}
+        if catalog.is_unmetered(self.kind) and self.bill and self.bill.call:
+            limit_headers = self.bill.call.reservation.answer.response.headers
+        if limit_headers:
+            ours = [(name.lower().encode(), value.encode()) for name, value in limit_headers.items()]
             message["headers"] = [*message.get("headers", ()), *(pair for pair in ours if pair[0] not in headers)]
 
     def _must_finish(self) -> bool:
         return self.kind == catalog.METERED and self.bill is not None and "disconnect" not in catalog.UNMETERED
 
 
+Check = Callable[[Exchange], Awaitable[None]]
+
 # Not a table by call id: clients can choose that id, so one could cancel another's reservation.
 exchanges: ContextVar[Exchange | None] = ContextVar("tollkeeper_exchange", default=None)
 
 
 class Gate:
-    def __init__(self, router: Any) -> None:
+    def __init__(self, router: Any, late_check: Check | None = None) -> None:
         self._router = router
+        self._late_check = late_check
         self._inner = router.middleware_stack
 
     async def __call__(self, scope: Data, receive: Receive, send: Send) -> None:
@@ -88,15 +116,22 @@ class Gate:
             return
 
         exchange = Exchange(self._kind(scope), scope, receive, send)
-        try:
-            catalog.admit(exchange.kind)
-        except catalog.Unmeterable as error:
-            await _refuse(exchange, str(error))
-            return
+        if catalog.is_unmetered(exchange.kind):
+            exchange.late_check = self._late_check
+            if not self._late_check and exchange.kind not in catalog.UNMETERED:
+                await _reject(exchange, Rejection(403, "permission_error", str(catalog.Unmeterable(exchange.kind))))
+                return
 
         token = exchanges.set(exchange)
         try:
-            await self._inner(scope, exchange.receive, exchange.send)
+            try:
+                await self._inner(scope, exchange.receive, exchange.send)
+            except Exception:
+                # Routes translate a rejection into their own errors, which lack its status and headers.
+                if not exchange.rejection:
+                    raise
+            if exchange.rejection:
+                await _reject(exchange, exchange.rejection)
         finally:
             exchange.ended.set()
             exchanges.reset(token)
@@ -118,10 +153,13 @@ class Gate:
         return catalog.FREE
 
 
-def install(router: Any) -> None:
-    """LiteLLM loads callbacks while it starts. By then only the router still takes middleware."""
+def install(router: Any, late_check: Check | None = None) -> None:
+    """LiteLLM loads callbacks while it starts. By then only the router still takes middleware.
+
+    Without `late_check`, the gate refuses all unmetered routes that TOLLKEEPER_UNMETERED does not name.
+    """
     if not isinstance(router.middleware_stack, Gate):
-        router.middleware_stack = Gate(router)
+        router.middleware_stack = Gate(router, late_check)
         upstream.watch(_begin_reply)
 
 
@@ -136,11 +174,11 @@ def _begin_reply() -> upstream.Reply | None:
     return exchange.bill.begin_reply() if exchange and exchange.bill else None
 
 
-async def _refuse(exchange: Exchange, message: str) -> None:
-    scope = exchange.scope
-    if scope["type"] == "websocket" and "websocket.http.response" not in scope.get("extensions", {}):
-        await exchange.send({"type": "websocket.close", "code": POLICY_VIOLATION, "reason": "see TOLLKEEPER_UNMETERED"})
-        return
-
-    error = {"message": message, "type": "permission_error", "param": None, "code": "403"}
-    await JSONResponse({"error": error}, 403)(scope, exchange.receive, exchange.send)
+async def _reject(exchange: Exchange, rejection: Rejection) -> None:
+    scope, send = exchange.scope, exchange.server_send
+    is_http = scope["type"] == "http"
+    if exchange.status is None and (is_http or "websocket.http.response" in scope.get("extensions", {})):
+        error = {"message": rejection.message, "type": rejection.kind, "param": None, "code": str(rejection.status)}
+        await JSONResponse({"error": error}, rejection.status, rejection.headers)(scope, exchange.receive, send)
+    elif not is_http:
+        await send({"type": "websocket.close", "code": POLICY_VIOLATION, "reason": rejection.kind})

@@ -1,11 +1,16 @@
 """Reserves usage on those meters that the policy has."""
 
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass
 
+from ..answers import Code, Error, Refused
 from ..client import AsyncClient, AsyncReservation
-from .sums import meters_by_limit
-from .usage import PARTS, TOTALS, Usage
+from ..requests import prepare
+from . import catalog, probes
+from .probes import Attributes, Inconclusive, Obstacle
+from .sums import PEEK_FORBIDDEN, has_unit_weights, meters_by_limit
+from .usage import PARTS, TOTALS, USAGE_METERS, Usage
 
 
 class UnknownMeters(Exception):
@@ -22,10 +27,20 @@ class Meters:
     api: str
     lease: float
     always_sends_parts: bool
+    # False for calls that are charged only as a request.
+    sends_usage: bool = True
 
-    async def reserve(self, attributes: dict[str, str | None], usage: Usage, requests: int) -> AsyncReservation:
-        if self.api not in self.client._handles:
-            await self.client.peek(self.api, attributes)
+    async def reserve(
+        self, attributes: Attributes, usage: Usage, requests: int, obstacles: Collection[Obstacle] = ()
+    ) -> AsyncReservation:
+        """Reserves the usage, unless a limit that applies to the call would be charged incorrectly."""
+        await self._prepare()
+        handle = self.client._handles[self.api]
+        try:
+            await self._check_limits(attributes, obstacles)
+            is_checked = True
+        except Inconclusive:
+            is_checked = False
         await self._check_sums(attributes)
 
         amounts = self.amounts(usage, self.client._handles[self.api].meters)
@@ -33,33 +48,102 @@ class Meters:
             amounts["requests"] = requests
         reservation = await self.client.reserve(self.api, attributes, amounts, lease=self.lease)
 
-        meters = reservation.answer.granted.keys() - {"requests"}
-        if meters and not meters & (TOTALS | PARTS):
-            await reservation.cancel()
-            raise UnknownMeters(
-                f"the policy has the meters {sorted(meters)}, but the adapter sends only {sorted(TOTALS | PARTS)}"
-            )
+        # Check again if the peeks predicted a denial or an outage, or if the policy's meters have changed.
+        is_checked &= handle.layout == self.client._handles[self.api].layout
+        if not is_checked and reservation.answer.reservation:
+            try:
+                await self.check(attributes, obstacles)
+            except BaseException:
+                with suppress(Error):
+                    await reservation.cancel()
+                raise
         return reservation
 
-    async def _check_sums(self, attributes: dict[str, str | None]) -> None:
-        ours = TOTALS | PARTS
-        if len(ours.intersection(self.client._handles[self.api].meters)) < 2:
+    async def check(self, attributes: Attributes, obstacles: Collection[Obstacle]) -> None:
+        """Raises if a limit needs missing usage, or if that cannot be ruled out. Charges nothing."""
+        await self._prepare()
+        try:
+            await self._check_limits(attributes, obstacles)
+        except probes.FailedOpen:
+            pass
+        except Inconclusive:
+            for obstacle in obstacles:
+                catalog.admit(obstacle.kind)
+
+    async def _prepare(self) -> None:
+        if self.api not in self.client._handles:
+            await self.client._ask(self.api, lambda _: prepare(self.api))
+
+    async def _check_limits(self, attributes: Attributes, obstacles: Collection[Obstacle]) -> None:
+        for obstacle in obstacles:
+            if obstacle.kind not in catalog.UNMETERED and await self._is_blocking(attributes, obstacle):
+                raise catalog.Unmeterable(obstacle.kind)
+
+        meters = set(self.client._handles[self.api].meters) - {"requests"}
+        if meters and not meters & USAGE_METERS and await self._needs_unknown(attributes, meters):
+            raise UnknownMeters(
+                f"the policy has the meters {sorted(meters)}, but the adapter sends only {sorted(USAGE_METERS)}"
+            )
+
+    async def _is_blocking(self, attributes: Attributes, obstacle: Obstacle) -> bool:
+        # A policy that counts money can limit a model that reports no tokens.
+        if obstacle.kind == "no_tokens" and "microdollars" in self.client._handles[self.api].meters:
+            return False
+        try:
+            return await probes.is_blocking(self.client, self.api, attributes, obstacle)
+        except Refused as refused:
+            self._handle_probe_error(refused)
+            return True
+
+    async def _needs_unknown(self, attributes: Attributes, meters: set[str]) -> bool:
+        try:
+            found = await probes.probe(self.client, self.api, attributes, meters)
+        except Refused as refused:
+            self._handle_probe_error(refused)
+            return False
+        # A meter that also reacts to requests is a weighted sum of them.
+        if found.reads_missing - found.reads_known:
+            return True
+        await probes.resolve_silent_limits(self.client, self.api, attributes, meters, found)
+        return bool(found.unlimited)
+
+    def _handle_probe_error(self, refused: Refused) -> None:
+        """Returns only if peeks are forbidden. A missing attribute is left to the reservation, which the server logs."""
+        if refused.code == Code.BAD_ATTRIBUTE:
+            raise Inconclusive from refused
+        if refused.code != Code.FORBIDDEN:
+            raise refused
+        self.warn(PEEK_FORBIDDEN)
+
+    async def _check_sums(self, attributes: Attributes) -> None:
+        ours = USAGE_METERS
+        in_policy = self.client._handles[self.api].meters
+        if not self.sends_usage or len(ours.intersection(in_policy)) < 2:
             return
 
         for limit, meters in (await meters_by_limit(self.client, self.api, attributes)).items():
-            if len(meters) > 1 and meters <= ours:
+            if len(meters) > 1 and meters <= ours and not await self._is_plain_total(attributes, meters):
                 raise MisnamedSum(
                     f"the limit `{limit}` counts a weighted sum that is named like one of the adapter's meters "
                     f"{sorted(meters)}; give the sum a name of its own, such as `price`"
                 )
-            if meters & TOTALS and len(meters & ours) > 1:
+            if meters & TOTALS and len(meters & ours) > 1 and not meters <= ours:
                 self.warn(f"the limit `{limit}` adds up {sorted(meters & ours)}, so it counts the same tokens twice")
+
+    async def _is_plain_total(self, attributes: Attributes, meters: set[str]) -> bool:
+        """Returns whether the meters form an unweighted sum `tokens`, for which the total alone is the right charge."""
+        if meters - {"cached"} != {"tokens", "input", "output"}:
+            return False
+        sends_parts = self.amounts(Usage(), self.client._handles[self.api].meters).keys() & PARTS
+        return not sends_parts and await has_unit_weights(self.client, self.api, attributes, meters & PARTS)
 
     def amounts(self, usage: Usage, meters: Collection[str]) -> dict[str, int]:
         sent = set(meters)
         own = sent - TOTALS - PARTS - {"requests"}
         if own and not sent & PARTS:
-            self.warn(f"the meters {sorted(own)} get nothing, unless they are sums of `tokens` or `microdollars`")
+            self.warn(
+                f"the meters {sorted(own)} get nothing, unless they are sums of `requests`, `tokens` or `microdollars`"
+            )
 
         # No probe finds a sum on an unlimited quota. One that is named like a total would be charged twice.
         if sent & PARTS and sent & TOTALS and not own and not self.always_sends_parts:

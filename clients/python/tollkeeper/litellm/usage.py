@@ -11,6 +11,7 @@ Data = dict[str, Any]
 
 TOTALS = frozenset(("tokens", "microdollars"))
 PARTS = frozenset(("input", "output", "cached"))
+USAGE_METERS = TOTALS | PARTS
 
 
 @dataclass(frozen=True)

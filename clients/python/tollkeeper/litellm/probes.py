@@ -1,0 +1,167 @@
+"""Determines whether the limits that apply to a call depend on usage that the adapter cannot report.
+
+The protocol says which limits apply to a request, but not which meters they read. A probe therefore compares three
+peeks, which charge nothing: one without costs, one with a huge cost on the missing meters, and one with a huge cost on
+the other meters. A limit that reads a meter denies the huge cost, or passes it on to the next link of its chain.
+"""
+
+import asyncio
+from collections.abc import Collection
+from dataclasses import dataclass
+from math import inf
+
+from ..answers import Answer, Code, Refused
+from ..client import AsyncClient
+from .sums import COST_MAX, peek_within_range
+from .usage import USAGE_METERS
+
+Attributes = dict[str, str | None]
+
+UNLIMITED = 2**64 - 1
+# Above any realistic request quota, and low enough that typical weights keep the cost in range.
+KNOWN_METER_COST = COST_MAX >> 10
+UNUSED_CALLER: Attributes = dict.fromkeys(("key", "team", "org", "user"), "tollkeeper-probe")
+GENERIC_CALL: Attributes = {"method": "POST", "path": "/", "model": ""}
+
+
+@dataclass(frozen=True)
+class Obstacle:
+    """A reason why a call cannot be metered."""
+
+    kind: str  # The name in TOLLKEEPER_UNMETERED.
+    missing_meters: frozenset[str] = USAGE_METERS
+    other_models: frozenset[str] = frozenset()  # Models that may serve the call, besides its `model` attribute.
+    replaces_model: bool = False  # True if even the request would be counted under the wrong model.
+
+
+@dataclass
+class Probe:
+    """The limits that apply to a request, grouped by their reaction to the peeks."""
+
+    reads_missing: set[str]  # Enforced limits only.
+    reads_known: set[str]
+    # Unlimited `fixed` and `calendar` quotas. They never deny, but they count and may be billed.
+    unlimited: set[str]
+    # Limits that ignore a peek's cost: they are free for this request, or are charged after the fact.
+    unresponsive: set[str]
+
+
+class Inconclusive(Exception):
+    """The peeks reveal nothing, for example because the request is denied at any cost."""
+
+
+class FailedOpen(Inconclusive):
+    """The server could not decide the peeks, and `when_unavailable` lets the request pass."""
+
+
+async def is_blocking(client: AsyncClient, api: str, attributes: Attributes, obstacle: Obstacle) -> bool:
+    """Returns whether a limit would be undercharged if the call passed despite the obstacle."""
+    handle = client._handles[api]
+    models = obstacle.other_models if "model" in handle.attributes else frozenset()
+    requests = [attributes, *(attributes | {"model": model} for model in models)]
+
+    checks = []
+    if obstacle.missing_meters.intersection(handle.meters):
+        checks += [_needs_meters(client, api, request, obstacle.missing_meters) for request in requests]
+    if obstacle.replaces_model and "model" in handle.attributes:
+        checks.append(_needs_model(client, api, requests))
+
+    results = await asyncio.gather(*checks, return_exceptions=True)
+    if True in results:
+        return True
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result
+    return False
+
+
+async def probe(client: AsyncClient, api: str, attributes: Attributes, missing: Collection[str]) -> Probe:
+    no_cost = {"requests": 0}
+    known = {"requests", *USAGE_METERS}.difference(missing)
+    costs = (no_cost, no_cost | dict.fromkeys(missing, COST_MAX), dict.fromkeys(known, KNOWN_METER_COST))
+    answers = await asyncio.gather(*(peek_within_range(client, api, attributes, cost) for cost in costs))
+    baseline, with_missing, with_known = answers
+    _require_decisions(answers)
+    if not baseline.allowed:
+        raise Inconclusive
+
+    reads_missing, reads_known = _reacting(baseline, with_missing), _reacting(baseline, with_known)
+    silent = _names(baseline.limits) - reads_missing - reads_known
+    finite = silent & _names([name for name, limit in baseline.limits.items() if limit.limit != UNLIMITED])
+    windowed = silent & _names([name for name, limit in baseline.limits.items() if limit.reset_after != inf])
+
+    # The first link of a split chain still allows a cost that spills over into an unlimited link.
+    if len(finite) == 1 and with_known.limits.keys() > baseline.limits.keys():
+        reads_known |= finite
+        silent -= finite
+
+    # A limit that denies while the request is allowed is in shadow mode.
+    if with_missing.allowed and with_missing.limits.keys() == baseline.limits.keys():
+        reads_missing = set()
+    return Probe(reads_missing, reads_known, silent & windowed - finite, silent & finite)
+
+
+async def resolve_silent_limits(
+    client: AsyncClient, api: str, attributes: Attributes, missing: Collection[str], found: Probe
+) -> None:
+    """Removes the limits from `found.unlimited` and `found.unresponsive` that do not need the missing meters.
+
+    Such a limit may reveal its meter on a request that has another quota or cost.
+    """
+    for variation in (UNUSED_CALLER, GENERIC_CALL):
+        if not found.unlimited and not found.unresponsive:
+            return
+        try:
+            other = await probe(client, api, attributes | variation, missing)
+        except Inconclusive:
+            continue
+        except Refused as refused:
+            if refused.code != Code.BAD_ATTRIBUTE:
+                raise
+            continue
+        found.unlimited -= other.reads_known - other.reads_missing
+        # A finite quota that reacts elsewhere is not charged after the fact, so this request has a cost of 0.
+        found.unresponsive -= other.reads_known | other.reads_missing
+
+
+async def _needs_meters(client: AsyncClient, api: str, attributes: Attributes, missing: Collection[str]) -> bool:
+    found = await probe(client, api, attributes, missing)
+    if found.reads_missing:
+        return True
+
+    # A limit with an unknown meter is assumed to need the usage, because a refusal is visible and a free call is not.
+    await resolve_silent_limits(client, api, attributes, missing, found)
+    return bool(found.unlimited or found.unresponsive)
+
+
+async def _needs_model(client: AsyncClient, api: str, requests: list[Attributes]) -> bool:
+    """Returns whether the model selects a limit, a quota or a counter."""
+    answers = await asyncio.gather(*(client.peek(api, request, {"requests": 0}) for request in requests))
+    _require_decisions(answers)
+    if not all(answers):
+        raise Inconclusive
+
+    # A limit with `per = ["model"]` rejects or skips a request without a model.
+    try:
+        answers.append(await client.peek(api, requests[0] | {"model": None}, {"requests": 0}))
+    except Refused as refused:
+        if refused.code != Code.BAD_ATTRIBUTE:
+            raise
+        return True
+    quotas = [{name: limit.limit for name, limit in answer.limits.items()} for answer in answers]
+    return any(quota != quotas[0] for quota in quotas)
+
+
+def _require_decisions(answers: list[Answer]) -> None:
+    if any(answer.failed_open and not answer.is_local for answer in answers):
+        raise FailedOpen
+
+
+def _reacting(baseline: Answer, answer: Answer) -> set[str]:
+    denying = {name for name, limit in answer.limits.items() if not limit.allowed}
+    return _names(denying | (baseline.limits.keys() ^ answer.limits.keys()))
+
+
+def _names(windows: Collection[str]) -> set[str]:
+    """Strips the window from names such as `plan.day`, because all windows of a limit read the same meter."""
+    return {window.partition(".")[0] for window in windows}
