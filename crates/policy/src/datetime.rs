@@ -251,7 +251,7 @@ fn begins_at(zone: &Zone, period: Period, anchor: Anchor, today: Date, offset: i
 
     // If the clocks skip this time, the window begins as much later as they jump. If they show it
     // twice, it begins the first time.
-    let begins = date.at(hour as i8, minute as i8, 0, 0).to_zoned(zone.0.clone()).ok()?;
+    let begins = date.at(hour as i8, minute as i8, 0, 0).to_zoned_datetime(zone.0.clone()).ok()?;
     Some(begins.timestamp().as_second())
 }
 
