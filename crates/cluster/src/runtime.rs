@@ -115,3 +115,16 @@ impl AsyncRuntime for Runtime {
         self.0.block_on(future)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use openraft::testing::runtime::Suite;
+
+    use super::Runtime;
+
+    /// Covers the contract of our watch channel and random numbers, which replace tokio's.
+    #[test]
+    fn passes_the_conformance_suite_of_openraft() {
+        Suite::<Runtime>::test_all();
+    }
+}
