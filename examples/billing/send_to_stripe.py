@@ -21,6 +21,7 @@ from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode, urlsplit
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 HOUR = 3600
 RETRY_WITHIN = 23 * HOUR  # Stripe knows an identifier for 24 hours.
@@ -31,8 +32,10 @@ CLOCK_CHANGE_MAX = timedelta(hours=2)
 DAY = timedelta(days=1)
 UTC = timezone.utc  # noqa: UP017, `datetime.UTC` needs Python 3.11.
 DAYS_OF_EVERY_MONTH = 28
+OLDEST_SUBSCRIPTION = datetime(2011, 1, 1, tzinfo=UTC)  # Stripe launched in 2011.
 CUSTOMER = "stripe_customer_id"
 ANCHOR = "billing_cycle_anchor"
+PROBLEM = "problem"
 SCHEMA = """
     CREATE TABLE IF NOT EXISTS setup (api, limit_name, event_name, start, is_test);
     CREATE TABLE IF NOT EXISTS remarks (text PRIMARY KEY);
@@ -64,7 +67,7 @@ class Customers:
         self.indexes: dict[tuple[str, ...], dict[tuple[str, ...], dict[str, str]]] = {}
 
     def find(self, key: dict[str, str]) -> dict[str, str]:
-        """The cells of a row's customer, or none."""
+        """Returns the usable CUSTOMER and ANCHOR of a row. PROBLEM says why one of them is unusable."""
         name = self.name(key)
         return self.index(tuple(name)).get(tuple(name.values()), {}) if name else {}
 
@@ -76,26 +79,45 @@ class Customers:
     def why_missing(self, key: dict[str, str]) -> str:
         if not key:
             return "the row has no name"
-        return "not in the file" if self.name(key) else f"the file has no column {' or '.join(key)}"
+        name = self.name(key)
+        if not name:
+            return f"the file has no column {' or '.join(key)}"
+        return self.find(key).get(PROBLEM, f"not in the file: no line has this {' and '.join(name)}")
 
     def index(self, columns: tuple[str, ...]) -> dict[tuple[str, ...], dict[str, str]]:
-        if columns in self.indexes:
-            return self.indexes[columns]
+        """Indexes the lines that have a value in each of the columns."""
+        if columns not in self.indexes:
+            groups: dict[tuple[str, ...], list[int]] = {}
+            for number, cells in self.lines.items():
+                name = tuple(cells.get(column, "") for column in columns)
+                if all(name):
+                    groups.setdefault(name, []).append(number)
+            self.indexes[columns] = {name: self.merge(numbers, columns) for name, numbers in groups.items()}
+        return self.indexes[columns]
+
+    def merge(self, numbers: list[int], columns: tuple[str, ...]) -> dict[str, str]:
+        """Merges the lines that match the same rows, and omits any value that is invalid or ambiguous."""
+        where = f"{self.path}:{','.join(map(str, numbers))}"
         about = " and ".join(columns)
-        if any(self.header.count(column) != 1 for column in columns):
-            raise Stop(f"{self.path}: the first line must name {about} once")
+        if any(self.header.count(column) > 1 for column in columns):
+            return {PROBLEM: f"{self.path}: the first line must name {about} once"}
 
-        index: dict[tuple[str, ...], dict[str, str]] = {}
-        for number, cells in self.lines.items():
-            name = tuple(cells.get(column, "") for column in columns)
-            if not all(name):
-                raise Stop(f"{self.path}:{number}: expected a value for {about}")
-            customer = {column: cells.get(column, "") for column in (CUSTOMER, ANCHOR)}
-            if index.setdefault(name, customer) != customer:
-                raise Stop(f"{self.path}:{number}: an earlier line gives this {about} another customer or anchor")
+        customer, *others = {self.lines[number][CUSTOMER] for number in numbers}
+        if others:
+            return {PROBLEM: f"{where}: these lines give the same {about} different customers"}
+        if not re.fullmatch(r"cus_\w+|none", customer, re.ASCII):
+            return {PROBLEM: f"{where}: expected an id such as cus_A1, or `none`"}
 
-        self.indexes[columns] = index
-        return index
+        if self.header.count(ANCHOR) > 1:
+            return {CUSTOMER: customer, PROBLEM: f"{self.path}: the first line must name {ANCHOR} once"}
+        anchors = [self.lines[number].get(ANCHOR, "") for number in numbers]
+        try:
+            times = {parse_time(anchor) if anchor else None for anchor in anchors}
+        except (ValueError, OverflowError):
+            return {CUSTOMER: customer, PROBLEM: f"{where}: expected an anchor such as 2026-11-01T12:00:00Z"}
+        if len(times) > 1:
+            return {CUSTOMER: customer, PROBLEM: f"{where}: these lines give the same {about} different anchors"}
+        return {CUSTOMER: customer, ANCHOR: anchors[0]}
 
 
 class Period:
@@ -103,19 +125,29 @@ class Period:
 
     So a period can end before the row's window. It lasts at least until `earliest_end`. The grace period
     counts from `end`, which is the window's end unless the anchor tells of an earlier one.
+
+    `offset` is the UTC offset of the limit's time zone, if that offset is known to be constant.
     """
 
-    def __init__(self, row: Any, anchor: str | None, *, has_zone: bool) -> None:
+    def __init__(self, row: Any, anchor: str | None, *, has_zone: bool, offset: timedelta | None = None) -> None:
         start = parse_time(row["from"])
         end = parse_time(row["to"])
         counts_months = row["limit"].endswith(("month", "quarter", "year"))
         has_zone = has_zone or (counts_months and bool(end.hour or end.minute))
 
-        earliest = end - CLOCK_CHANGE_MAX if has_zone and end - start > DAY / 2 else end
+        # With an anchor, `earliest` only bounds the search for a renewal, so it stays as early as possible.
+        may_change_offset = may_be_east = has_zone
+        if offset is not None and not anchor:
+            # Only daily windows have a configurable time. Any other row that is not at midnight is from another zone.
+            is_in_zone = row["limit"].endswith(".day") or (is_midnight(start + offset) and is_midnight(end + offset))
+            if is_in_zone:
+                may_change_offset, may_be_east = False, offset > timedelta(0)
+
+        earliest = end - CLOCK_CHANGE_MAX if may_change_offset and end - start > DAY / 2 else end
         if counts_months:
             # An anchor in February has a lower day than later windows: 1 March in Berlin is 28 February in UTC.
             # There, a window from the last day of February even begins on the 27th.
-            may_be_27th = has_zone and (earliest + DAY).day != 1
+            may_be_27th = may_be_east and (earliest + DAY).day != 1
             earliest = earliest.replace(day=min(earliest.day, DAYS_OF_EVERY_MONTH - may_be_27th))
 
         if anchor:
@@ -130,6 +162,10 @@ class Period:
 
         self.earliest_end = int(earliest.timestamp())
         self.end = int(end.timestamp())
+
+
+def is_midnight(moment: datetime) -> bool:
+    return moment.hour == moment.minute == 0
 
 
 def last_daily(anchor: datetime, until: datetime) -> datetime:
@@ -152,7 +188,17 @@ def parse_time(text: str) -> datetime:
 
 def read_customers(path: Path) -> dict[str, str]:
     """Stripe's id for each account, for programs that import this script."""
-    return {account: cells[CUSTOMER] for (account,), cells in Customers(path).index(("account",)).items()}
+    customers = Customers(path)
+    if "account" not in customers.header:
+        raise Stop(f"{path}: the first line must name account once")
+    for number, cells in customers.lines.items():
+        if not cells.get("account"):
+            raise Stop(f"{path}:{number}: expected a value for account")
+    index = customers.index(("account",))
+    for cells in index.values():
+        if CUSTOMER not in cells:
+            raise Stop(cells[PROBLEM])
+    return {account: cells[CUSTOMER] for (account,), cells in index.items()}
 
 
 def read_lines(path: Path) -> tuple[list[str], dict[int, dict[str, str]]]:
@@ -164,22 +210,14 @@ def read_lines(path: Path) -> tuple[list[str], dict[int, dict[str, str]]]:
         raise Stop(f"{path}: save it as CSV in UTF-8") from None
     lines = csv.reader(io.StringIO(text, newline=""), delimiter=max(",;\t", key=text.partition("\n")[0].count))
     header = [cell.strip().lower() for cell in next(lines, [])]
-    if header.count(CUSTOMER) != 1 or header.count(ANCHOR) > 1:
+    if header.count(CUSTOMER) != 1:
         raise Stop(f"{path}: the first line must name an attribute such as account, and {CUSTOMER}, each column once")
 
     customers = {}
     for line in lines:
         cells = dict(zip(header, map(str.strip, line)))
-        if not cells.get(CUSTOMER):
-            continue
-        if not re.fullmatch(r"cus_\w+|none", cells[CUSTOMER], re.ASCII):
-            raise Stop(f"{path}:{lines.line_num}: expected an id such as cus_A1, or `none`")
-        try:
-            if cells.get(ANCHOR):
-                parse_time(cells[ANCHOR])
-        except ValueError:
-            raise Stop(f"{path}:{lines.line_num}: expected an anchor such as 2026-11-01T12:00:00Z") from None
-        customers[lines.line_num] = cells
+        if cells.get(CUSTOMER):
+            customers[lines.line_num] = cells
     return header, customers
 
 
@@ -208,8 +246,8 @@ def list_totals(api: str, limit: str, start: str) -> tuple[list[Any], list[str]]
     return [json.loads(line) for line in done.stdout.splitlines()], remarks
 
 
-def may_have_zone(api: str, limit: str) -> bool:
-    """False if the policy in force has the limit in UTC. A row does not tell: in winter, London's look the same."""
+def running_zone(api: str, limit: str) -> str | None:
+    """Returns the limit's `tz` in the running policy, or None if the policy is unavailable or lacks the limit."""
     done = subprocess.run(["tollkeeper", "policy", "show", "--running"], capture_output=True, check=False)
     unwrapped = re.sub(r"\n {3,}", " ", done.stdout.decode())
     name, _, _ = limit.rpartition(".")
@@ -220,8 +258,38 @@ def may_have_zone(api: str, limit: str) -> bool:
         if line.startswith("api "):
             is_in_api = words[1] == api
         elif is_in_api and words[:2] == [name, "calendar"]:
-            return "tz" in words
-    return True
+            return words[words.index("tz") + 1] if "tz" in words[:-1] else "UTC"
+    return None
+
+
+def may_have_zone(api: str, limit: str) -> bool:
+    """Returns False if the running policy has the limit in UTC. For programs that import this script."""
+    return running_zone(api, limit) != "UTC"
+
+
+def constant_offset(zone_name: str) -> timedelta | None:
+    """Returns the zone's UTC offset, or None if the zone is unknown or a subscription may predate a change."""
+    try:
+        zone = ZoneInfo(zone_name)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        return None
+    seconds = range(int(OLDEST_SUBSCRIPTION.timestamp()), int(time.time()) + 24 * HOUR, 24 * HOUR)
+    offsets = {datetime.fromtimestamp(second, zone).utcoffset() for second in seconds}
+    return offsets.pop() if len(offsets) == 1 else None
+
+
+def is_aligned_to_utc(row: Any, starts: dict[tuple[str, str], str]) -> bool:
+    """Checks that a row and the customer's consecutive earlier rows are at midnight UTC, also in summer.
+
+    Winter alone proves nothing, because London is then on UTC. `starts` maps each row's hash and end to its start.
+    """
+    boundaries = [row["to"], row["from"]]
+    while (start := starts.get((row["hash"], boundaries[-1]))) and start not in boundaries:
+        boundaries.append(start)
+    times = [parse_time(boundary) for boundary in boundaries]
+    # Every year, European summer time includes 1 April to 24 October.
+    has_summer = any((4, 1) <= (moment.month, moment.day) <= (10, 24) for moment in times)
+    return has_summer and all(map(is_midnight, times)) and not row["limit"].endswith(".day")
 
 
 class Sender:
@@ -233,7 +301,9 @@ class Sender:
         self.stripe = connection(url.netloc, timeout=20)
         self.args, self.failures = args, 0
         self.customers = Customers(args.customers)
-        self.has_zone = True
+        self.zone: str | None = None
+        self.offset: timedelta | None = None
+        self.starts: dict[tuple[str, str], str] = {}
         self.sent_before: set[str] = set()
         self.record = open_record(args.record, may_create=bool(args.start))
 
@@ -287,7 +357,8 @@ class Sender:
     def send(self, row: Any, saved: sqlite3.Row, event_name: str) -> str:
         """Sends a row that is not settled, and returns the word for what became of it."""
         cells = self.customers.find(row["key"])
-        period = Period(row, cells.get(ANCHOR), has_zone=self.has_zone)
+        offset = timedelta(0) if self.zone is None and is_aligned_to_utc(row, self.starts) else self.offset
+        period = Period(row, cells.get(ANCHOR), has_zone=self.zone != "UTC", offset=offset)
 
         if saved["event"] and row["id"] not in self.args.resend:
             event = json.loads(saved["event"])
@@ -309,6 +380,8 @@ class Sender:
             raise Held("units: Stripe cannot invoice this number")
         if not customer:
             raise Held(f"customer: {self.customers.why_missing(row['key'])}")
+        if PROBLEM in cells:
+            print(f"warning: ignoring the anchor for row {row['id']}: {cells[PROBLEM]}", file=sys.stderr)
 
         # An end is the first second of the next period. Any earlier date might precede a new subscription.
         timestamp = period.earliest_end - 1
@@ -355,9 +428,9 @@ class Sender:
         if is_test != was_test:
             raise Stop("a test key and a live key cannot share a record")
         rows, remarks = list_totals(api, limit, start)
-        self.has_zone = may_have_zone(api, limit)
-        for row in rows:
-            self.customers.find(row["key"])  # A mistake in the file stops the run before it sends anything.
+        self.zone = running_zone(api, limit)
+        self.offset = constant_offset(self.zone) if self.zone else None
+        self.starts = {(row["hash"], row["to"]): row["from"] for row in rows}
 
         record.execute("BEGIN")
         if not setup:
