@@ -1,11 +1,12 @@
 //! A program that was written against a release keeps working: no command, flag, variable, config
-//! key, route, JSON field or metric of a release is gone.
+//! key, route, JSON field or metric of a release is gone. `tests/released_names` guards log events,
+//! error codes and other names that a scenario cannot reach completely.
 //!
 //! Each release has a list, `tests/fixtures/releases/COMMIT/surface.txt`. The code that checks the
 //! lists also records them. To add a release, build its program, add it to [`RELEASES`], and run:
 //!
 //! ```text
-//! SURFACE_BINARY=/path/to/tollkeeper SURFACE_RECORD=COMMIT cargo test --test it surface::no_name
+//! SURFACE_BINARY=/path/to/tollkeeper SURFACE_RECORD=COMMIT cargo test --workspace --test it surface::no_name
 //! ```
 //!
 //! Recording fails if [`scenario`] has no step for one of the program's routes or `--json` commands.

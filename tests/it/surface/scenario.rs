@@ -19,13 +19,17 @@ const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
 /// Fields whose type or content depends on timing.
 const TIMED: &str = "alarms clock_lead_seconds forecast hashes state_hash state_hash_at trouble \
-                     committed purged purged_index problem";
+                     committed purged purged_index problem at_most_ns";
 
 /// Fields whose values are words that programs compare.
-const ENUMERATED: &str = "by change code counters decision kind mode outcome retry role what";
+const ENUMERATED: &str =
+    "by change code counters decision direction effect kind mode outcome retry role what";
 
 /// Labels whose values are not the program's own words.
 const FREE_LABELS: &str = "api attribute build le limit node origin peer rule version";
+
+const TOP_STEPS: [&str; 2] =
+    [r#"admin POST /v1/top {"span":"hour","limit":"","filter":""}"#, "top | --last hour"];
 
 /// Runs all steps. Returns what they showed, and the steps that were refused. `known` has paths to
 /// try, besides those that the program lists.
@@ -64,6 +68,9 @@ pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
     if format > 5 {
         user.steps(&section("offline 6"));
     }
+    if format > 6 {
+        user.steps(&section("offline 7"));
+    }
     user.try_settings();
     user.use_node(known);
     user.use_cluster_of_one();
@@ -78,7 +85,7 @@ pub(super) fn observe(binary: &str, known: &Surface) -> (Surface, String) {
 fn write_newest_policy(binary: &str, directory: &Directory) -> u8 {
     let mut policy = file("policy.toml");
     let mut format = 3;
-    for next in [4, 5, 6] {
+    for next in [4, 5, 6, 7] {
         let longer = policy.clone() + &file(&format!("format-{next}.toml"));
         let check = ["policy", "check", &directory.write("newest.toml", &longer)];
         if run(&mut command_of(binary, check)).code != 0 {
@@ -160,6 +167,15 @@ impl User<'_> {
             let now = tollkeeper::policy::format_time(tollkeeper::clock::wall_now());
             self.steps(&section("ids").replace("$now", &now).repeat(2));
         }
+        if self.format > 6 {
+            self.steps(&section("credits 7"));
+            self.steps(&section("node 7"));
+            self.await_unapplied_limits();
+            self.await_latencies(&["/alone"]);
+            let flags = "--http 127.0.0.1:0 --http-trusted 127.0.0.1 --http-headers unused=x-no";
+            self.use_other_node(flags, "no data");
+            self.use_other_node("--data restored-credits", "restored");
+        }
         self.try_token_variable();
         self.inspect_snapshots();
 
@@ -185,6 +201,38 @@ impl User<'_> {
         }
     }
 
+    /// Waits until the status lists limits and rules that never apply, and has a note about them.
+    fn await_unapplied_limits(&mut self) {
+        let is_complete = |status: &Value| {
+            let rows = status["never_applied"].as_array().map_or(&[][..], Vec::as_slice);
+            let has_kind = |kind| rows.iter().any(|row| row["kind"] == kind);
+            ["limit", "deny", "bypass"].into_iter().all(has_kind) && status["notes"][0].is_string()
+        };
+        for step in ["admin GET /v1/status", "status |"] {
+            self.await_answer_under_load(step, is_complete);
+        }
+    }
+
+    /// Waits for the parts of `top` that describe recent checks, and for `more_parts`.
+    fn await_latencies(&mut self, more_parts: &[&str]) {
+        let parts = [&["/answers/p50", "/answers/p99", "/answers/ways/0"], more_parts].concat();
+        for step in TOP_STEPS {
+            self.await_answer_under_load(step, |top| has_parts(top, &parts));
+        }
+    }
+
+    /// Starts a node with the newest policy and these flags, and runs a section of steps on it.
+    fn use_other_node(&mut self, flags: &str, steps: &str) {
+        let serve = format!(
+            "serve --policy newest.toml --admin-token-file token --workers 1 \
+             --listen 127.0.0.1:0 {flags}"
+        );
+        let node = Starting::of(&mut self.command(&serve)).ready();
+        let ports = std::mem::replace(&mut self.ports, vec![("admin", node.admin)]);
+        self.steps(&section(steps));
+        self.ports = ports;
+    }
+
     /// Uses a second node, which imports the keys from the first one's Redis port.
     fn use_node_for_tests(&mut self, redis: SocketAddr) {
         let serve = "serve --for-tests --policy policy.toml --admin-token-file token --workers 1 \
@@ -201,14 +249,9 @@ impl User<'_> {
         if !self.found.has("route admin /v1/top", "POST") {
             return;
         }
-        let is_filled = |top: &Value| {
-            parts.iter().all(|part| top.pointer(part).is_some_and(|it| !it.is_null()))
-        };
-        self.await_answer(
-            r#"admin POST /v1/top {"span":"hour","limit":"","filter":""}"#,
-            is_filled,
-        );
-        self.await_answer("top | --last hour", is_filled);
+        for step in TOP_STEPS {
+            self.await_answer(step, |top| has_parts(top, parts));
+        }
     }
 
     fn try_token_variable(&mut self) {
@@ -234,6 +277,7 @@ impl User<'_> {
     fn use_cluster_of_one(&mut self) {
         self.place = "cluster ";
         let mut fleet = self.plan("surface-one", 2);
+        self.set_redis_reply(&mut fleet, "early");
         let starting = [0, 1].map(|node| fleet.start(node));
         for node in [1, 0] {
             self.turn_to(&fleet, node);
@@ -281,6 +325,10 @@ impl User<'_> {
         if self.format > 5 {
             self.use_credits();
         }
+        if self.format > 6 {
+            self.steps(&section("credits 7"));
+            self.await_latencies(&["/answers/commit_p50_ns", "/nodes/0/keys", "/nodes/0/profile"]);
+        }
         self.await_top(&["/history/0", "/nodes/0/checks", "/nodes/0/disk", "/memory/percent"]);
         self.read_metrics();
     }
@@ -288,6 +336,7 @@ impl User<'_> {
     /// With two voters an election can come at any time, so these steps go to either node.
     fn change_members(&mut self) {
         let mut fleet = self.plan("surface-two", 2);
+        self.set_redis_reply(&mut fleet, "committed");
         let [first, second] = [0, 1].map(|node| fleet.start(node));
         self.turn_to(&fleet, 0);
         self.await_answer(&format!("cluster init | --member {}", fleet.member(0)), |_| true);
@@ -352,6 +401,14 @@ impl User<'_> {
         fleet
     }
 
+    /// A node that rejects the value does not start, which fails the scenario.
+    fn set_redis_reply(&mut self, fleet: &mut Fleet, value: &str) {
+        if self.format > 6 {
+            fleet.flags.extend(["--redis-reply", value].map(str::to_owned));
+            self.found.add("starts with", format!("--redis-reply={value}"));
+        }
+    }
+
     fn turn_to(&mut self, fleet: &Fleet, node: usize) {
         self.ports =
             vec![("binary", fleet.seats[node].clients), ("admin", fleet.seats[node].admin)];
@@ -384,15 +441,30 @@ impl User<'_> {
 
     /// Repeats a step until its answer is complete. Earlier answers are not noted.
     fn await_answer(&mut self, step: &str, is_complete: impl Fn(&Value) -> bool) {
+        eventually(|| self.try_answer(step, &is_complete));
+    }
+
+    /// Like [`Self::await_answer`], but sends checks before each attempt. Statistics about recent
+    /// checks would otherwise expire on a slow machine.
+    fn await_answer_under_load(&mut self, step: &str, is_complete: impl Fn(&Value) -> bool) {
         eventually(|| {
-            let before = self.found.clone();
-            let answer = self.step(step)?;
-            if !is_complete(&answer) {
-                self.found = before;
-                return Err(format!("{step}: {answer}"));
-            }
-            Ok(())
+            run(&mut self.command("check idle / user=ann --count 5"));
+            self.try_answer(step, &is_complete)
         });
+    }
+
+    fn try_answer(
+        &mut self,
+        step: &str,
+        is_complete: impl Fn(&Value) -> bool,
+    ) -> Result<(), String> {
+        let before = self.found.clone();
+        let answer = self.step(step)?;
+        if !is_complete(&answer) {
+            self.found = before;
+            return Err(format!("{step}: {answer}"));
+        }
+        Ok(())
     }
 
     /// Returns the last answer of a step, or why it was refused.
@@ -511,6 +583,11 @@ fn section(name: &str) -> String {
     let text = file("steps.txt");
     let (_, rest) = text.split_once(&format!("\n[{name}]\n")).unwrap();
     rest.split("\n[").next().unwrap().to_owned()
+}
+
+/// Whether each of these JSON pointers leads to a value other than null.
+fn has_parts(answer: &Value, parts: &[&str]) -> bool {
+    parts.iter().all(|part| answer.pointer(part).is_some_and(|value| !value.is_null()))
 }
 
 fn is_among(words: &str, word: &str) -> bool {
