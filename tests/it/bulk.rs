@@ -349,6 +349,26 @@ fn a_line_has_a_maximum() {
 }
 
 #[test]
+fn ignored_columns_do_not_count_towards_the_line_maximum() {
+    let shop = Shop::start("long-ignored");
+    let notes = format!(",{}", "é".repeat(50_000)).repeat(11);
+    let csv = format!("api_key,account,tier{}\nk1,a,pro{notes}\n", ",notes".repeat(11));
+    let object =
+        json!({ "api_key": "k2", "n": 1, "notes": [notes], "account": "b", "tier": "pro" });
+    assert_eq!(shop.imported("identity", &csv, &["--ignore-others"]), summary([1, 0, 0, 0]));
+    let imported = shop.imported("identity", object.to_string(), &["--ignore", "n,notes"]);
+    assert_eq!(imported, summary([1, 0, 0, 0]));
+    assert_eq!(["k1", "k2"].map(|key| hourly(shop.daemon.admin, key)), [9, 9]);
+
+    let unclosed = format!("api_key,account,notes\nk3,c,\"{notes}\nk4,d,\n");
+    let refused = shop.refused("identity", unclosed, &["--ignore-others"]);
+    assert!(refused.contains("f:2: a quote is not closed"), "{refused}");
+    let long_key = json!({ "notes": "x", "api_key": notes }).to_string();
+    let refused = shop.refused("identity", long_key, &["--ignore-others"]);
+    assert!(refused.contains("the line is longer than 1 MiB"), "{refused}");
+}
+
+#[test]
 fn tables_of_postgresql_are_read_as_copy_and_psql_write_them() {
     let directory = Directory::new("bulk-postgresql");
     let more = "credits = { per = ['account'], prepaid = true }\n\

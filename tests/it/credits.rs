@@ -129,6 +129,54 @@ fn an_export_keeps_debt_apart_from_a_revoked_part() {
 }
 
 #[test]
+fn ignore_others_reads_refunded_and_debt_only_from_an_export_or_on_request() {
+    let directory = Directory::new("credits-ignore-others");
+    let daemon = serve(&directory);
+    let import = |account: &str, rows: &str, flags: &str| {
+        let file = directory.write("grants", &rows.replace('@', account));
+        let output = operate(&daemon, &format!("credits import {file} --ignore-others{flags}"));
+        let warnings = output.ok().stderr.matches("skips the column").count();
+        (answer(&daemon, &SHOW.replace("acme", account))["balance"].as_i64().unwrap(), warnings)
+    };
+
+    let shop =
+        "limit,account,id,amount,refunded\nshop.credits,@,@1,5000,1200\nshop.credits,@,@2,1,\n";
+    assert_eq!(import("a", shop, ""), (5001, 1));
+    assert_eq!(import("b", &shop.replace("1200", "false"), ""), (5001, 1));
+    assert_eq!(import("c", shop, " --ignore refunded"), (5001, 0));
+    assert_eq!(import("d", shop, " --column refunded=refunded"), (3801, 0));
+    let object =
+        r#"{"limit":"shop.credits","account":"@","id":"@","amount":7,"refunded":false,"debt":3}"#;
+    assert_eq!(import("e", object, ""), (7, 2));
+
+    let export = "api,limit,key,id,amount,used,expires,revoked,reason,refunded,debt,notes\n\
+                  shop,credits,account=@,@,100,9,,,,95,6,checked\n";
+    assert_eq!(import("f", export, ""), (-6, 0));
+    let json_export = operate(&daemon, "credits export - --json").ok().stdout;
+    let in_debt = json_export.lines().find(|line| line.contains("debt")).unwrap();
+    assert_eq!(import("g", &in_debt.replace("\"f\"", "\"@\""), ""), (-6, 0));
+}
+
+#[test]
+fn an_attribute_named_debt_heads_its_column_except_in_an_export() {
+    let directory = Directory::new("credits-debt-attribute");
+    let policy = "schema = 1\n[api.shop]\nlog_attrs = ['debt']\n\
+                  limit.credits = { per = ['debt'], prepaid = true }";
+    let daemon = starting(&directory, policy, &[]).ready();
+    let export = "api,limit,key,id,amount,used,expires,revoked,reason,refunded,debt\n\
+                  shop,credits,debt=c,o3,100,9,,,,95,6\n";
+    for (key, rows, flags, balance) in [
+        ("a", "limit,debt,id,amount\nshop.credits,a,o1,50\n", "", 50),
+        ("7", "limit,debt,id,amount\nshop.credits,7,o2,60\n", " --ignore-others", 60),
+        ("c", export, " --ignore-others", -6),
+    ] {
+        operate(&daemon, &format!("credits import {}{flags}", directory.write("f", rows))).ok();
+        let statement = answer(&daemon, &format!("credits show shop.credits debt={key}"));
+        assert_eq!(statement["balance"], balance);
+    }
+}
+
+#[test]
 fn a_recorded_api_key_stands_for_its_account_and_is_not_stored() {
     let directory = Directory::new("credits-key");
     let daemon = serve(&directory);

@@ -30,6 +30,10 @@ pub(super) enum HeaderError {
 pub(super) struct Columns {
     /// Those of this kind of record.
     pub(super) fixed: &'static [&'static str],
+    /// The columns that every export has. A header with all of them is treated as an export's.
+    pub(super) exported: &'static [&'static str],
+    /// The fixed columns that are read only from an export, or if `--column` names them.
+    pub(super) opt_in: Vec<&'static str>,
     /// Attributes of the policy, whose names may head a column too.
     pub(super) attributes: Vec<String>,
     /// Those that the operator wants to be skipped.
@@ -69,6 +73,8 @@ impl FromStr for Renamed {
 pub(super) enum Column<'c> {
     Known(&'c str),
     Ignored,
+    /// One of [`Columns::opt_in`] that is not read. Unlike an ignored column, it causes a warning.
+    Skipped(&'c str),
     Unnamed,
 }
 
@@ -121,6 +127,33 @@ impl Columns {
         known.map(Column::Known).or(name.is_empty().then_some(Column::Unnamed))
     }
 
+    /// Like [`Self::find`], but applies `--ignore-others`.
+    fn find_or_ignore(&self, name: &str) -> Option<Column<'_>> {
+        match self.find(name) {
+            None | Some(Column::Unnamed) if self.ignores_others => Some(Column::Ignored),
+            found => found,
+        }
+    }
+
+    pub(super) fn is_ignored(&self, name: &str) -> bool {
+        self.find_or_ignore(name) == Some(Column::Ignored)
+    }
+
+    /// Marks the [opt-in](Self::opt_in) columns of a header that must not be read.
+    fn skip_opt_in(&self, header: &mut [Option<Column<'_>>]) {
+        if self.exported.iter().all(|name| header.contains(&Some(Column::Known(name)))) {
+            return;
+        }
+        for column in header {
+            if let Some(Column::Known(name)) = *column
+                && self.opt_in.contains(&name)
+                && self.renamed.iter().all(|renamed| renamed.column != name)
+            {
+                *column = Some(Column::Skipped(name));
+            }
+        }
+    }
+
     /// Whether a row after `header` is the header of another file that was joined to it: it names
     /// all columns of `header` again, or it has nothing but names of columns.
     pub(super) fn is_header(&self, cells: &[String], header: &[Column<'_>]) -> bool {
@@ -141,11 +174,8 @@ impl Columns {
         &self,
         names: impl Iterator<Item = &'n str> + Clone,
     ) -> Result<Vec<Column<'_>>, Vec<HeaderError>> {
-        let find = |name| match self.find(name) {
-            None | Some(Column::Unnamed) if self.ignores_others => Some(Column::Ignored),
-            found => found,
-        };
-        let found: Vec<_> = names.clone().map(find).collect();
+        let mut found: Vec<_> = names.clone().map(|name| self.find_or_ignore(name)).collect();
+        self.skip_opt_in(&mut found);
 
         // A line without any known name may be data with a secret, so the error repeats none of it.
         if !found.iter().any(|column| matches!(column, Some(Column::Known(_)))) {

@@ -12,8 +12,13 @@ const SEPARATORS: [u8; 4] = *b"|\t;,";
 /// The most bytes of a cell. A key has at most 64 KiB.
 const CELL_BYTES_MAX: usize = 128 << 10;
 
-/// The most bytes of a record, and of a line of JSON.
+/// The most bytes of a record, and of a line of JSON, not counting the values of ignored columns.
+/// This bounds the memory that parsing a line takes.
 pub(super) const LINE_BYTES_MAX: usize = 1 << 20;
+
+/// A cell of an ignored column is truncated to this length. The prefix is enough to recognize a
+/// blank row or another header.
+const IGNORED_CELL_BYTES_MAX: usize = 1 << 10;
 
 /// The most cells of a record: the columns of a spreadsheet.
 const CELLS_MAX: usize = 16_384;
@@ -25,7 +30,7 @@ pub(super) enum CsvError {
     Unclosed,
     #[error("a cell is longer than 128 KiB")]
     LongCell,
-    #[error("the line is longer than 1 MiB")]
+    #[error("the line is longer than 1 MiB, not counting ignored columns")]
     LongLine,
     #[error("the line has more columns than a spreadsheet can have")]
     TooManyCells,
@@ -49,6 +54,8 @@ pub(super) struct CsvRecords<'t> {
     reader: Reader,
     separator: char,
     cell: Vec<u8>,
+    /// For each column of the current header, whether it is ignored.
+    pub(super) is_ignored: Vec<bool>,
 }
 
 impl<'t> CsvRecords<'t> {
@@ -81,6 +88,7 @@ impl<'t> CsvRecords<'t> {
             reader: ReaderBuilder::new().delimiter(separator).build(),
             separator: separator.into(),
             cell: vec![0; CELL_BYTES_MAX],
+            is_ignored: Vec::new(),
         }
     }
 
@@ -91,8 +99,9 @@ impl<'t> CsvRecords<'t> {
 
     fn cells(&mut self) -> Result<Vec<String>, CsvError> {
         let mut cells = Vec::new();
-        let bytes_before = self.rest.len();
+        let mut counted_bytes = 0;
         while cells.len() < CELLS_MAX {
+            let bytes_before = self.rest.len();
             // A quote counts only as the first character of its cell.
             let is_padding = |c| matches!(c, ' ' | '\t' | '\u{feff}') && c != self.separator;
             let unpadded = self.rest.trim_start_matches(is_padding);
@@ -100,7 +109,7 @@ impl<'t> CsvRecords<'t> {
                 self.rest = unpadded;
             }
 
-            let (mut result, read, written) =
+            let (mut result, read, mut written) =
                 self.reader.read_field(self.rest.as_bytes(), &mut self.cell);
             let (raw, rest) = self.rest.split_at_checked(read).ok_or(CsvError::Unclosed)?;
             if raw.starts_with('"') && !is_closed(raw.trim_end_matches(self.separator)) {
@@ -113,7 +122,12 @@ impl<'t> CsvRecords<'t> {
 
             self.rest = rest;
             let line_end_bytes = usize::from(raw.ends_with(['\r', '\n']));
-            if bytes_before - rest.len() - line_end_bytes > LINE_BYTES_MAX {
+            if self.is_ignored.get(cells.len()) == Some(&true) {
+                written = written.min(IGNORED_CELL_BYTES_MAX);
+            } else {
+                counted_bytes += (bytes_before - rest.len()).saturating_sub(line_end_bytes);
+            }
+            if counted_bytes > LINE_BYTES_MAX {
                 return Err(CsvError::LongLine);
             }
 

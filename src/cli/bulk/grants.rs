@@ -29,8 +29,15 @@ impl Kind for Grants {
     const EXPORTED: &[&str] =
         &["api", "limit", "key", "id", "amount", "used", "expires", "revoked", "reason"];
     const RARE: &[&str] = &["refunded", "debt"];
+    const AMBIGUOUS: &[&str] = Self::RARE;
 
     fn read(mut row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError> {
+        let is_exported = is_exported(&row);
+        // An attribute's cell stays in the row, and becomes part of the key.
+        let unless_attribute = |row: &mut Row<'_>, column| {
+            if !is_exported && scope.has_attribute(column) { Ok(None) } else { number(row, column) }
+        };
+
         let (api, limit) = api_and_limit(row.take("api"), row.take("limit"), scope)?;
         let End { time: expires, doubt } = End::read(row.take("expires"));
         let mut grant = CreditRow {
@@ -43,8 +50,8 @@ impl Kind for Grants {
             reason: row.take("reason"),
             used: number(&mut row, "used")?.filter(|used| *used > 0),
             revoked: is_revoked(&mut row)?.then_some(true),
-            debt: number(&mut row, "debt")?.filter(|debt| *debt > 0),
-            refunded: number(&mut row, "refunded")?.filter(|refunded| *refunded > 0),
+            debt: unless_attribute(&mut row, "debt")?.filter(|debt| *debt > 0),
+            refunded: unless_attribute(&mut row, "refunded")?.filter(|refunded| *refunded > 0),
         };
 
         let revokes = grant.revoked.is_some() || grant.refunded.is_some();
@@ -134,6 +141,14 @@ impl Kind for Grants {
     ) -> Result<Surplus, SurplusError> {
         Err(SurplusError::Credits)
     }
+}
+
+/// Whether a row has the shape of an export's: all of its columns, with any customer in `key`.
+fn is_exported(row: &Row<'_>) -> bool {
+    let cell = |column: &str| row.cells.iter().find(|(name, _)| *name == column);
+    let is_filled = |column| cell(column).is_some_and(|(_, text)| !text.is_empty());
+    Grants::EXPORTED.iter().all(|column| cell(column).is_some())
+        && (is_filled("key") || !is_filled("amount"))
 }
 
 fn number(row: &mut Row<'_>, column: &'static str) -> Result<Option<u64>, RecordError> {

@@ -140,8 +140,11 @@ impl ImportArgs {
         let names = scope.attribute_names().into_iter();
         let attributes =
             names.filter(|name| !K::COLUMNS.contains(&name.as_str())).cloned().collect();
+        let is_opt_in = |name: &&str| self.ignore_others && !scope.has_attribute(name);
         let columns = Columns {
             fixed: K::COLUMNS,
+            exported: K::EXPORTED,
+            opt_in: K::AMBIGUOUS.iter().copied().filter(is_opt_in).collect(),
             attributes,
             ignored: self.ignore.clone(),
             ignores_others: self.ignore_others,

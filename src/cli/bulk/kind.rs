@@ -74,6 +74,9 @@ pub(in crate::cli) trait Kind {
     /// Optional columns after [`Self::EXPORTED`], such as the `layer` of overrides. An export has
     /// them up to the last one in which some row has a value.
     const RARE: &[&str];
+    /// Columns whose names often mean something else in other systems' files. `--ignore-others`
+    /// skips them, and a policy attribute of the same name takes precedence, except in an export.
+    const AMBIGUOUS: &[&str] = &[];
 
     /// The records in a row of a file.
     fn read(row: Row<'_>, scope: &Scope) -> Result<Vec<Record>, RecordError>;
@@ -169,6 +172,12 @@ impl Scope {
     pub(super) fn attribute_names(&self) -> BTreeSet<&String> {
         let is_meant = |api: &String| self.api.as_ref().is_none_or(|only| only == api);
         self.attributes.iter().filter(|(api, _)| is_meant(api)).flat_map(|(_, all)| all).collect()
+    }
+
+    /// Whether [`Self::attribute_names`] contains `name`.
+    pub(super) fn has_attribute(&self, name: &str) -> bool {
+        let is_meant = |api: &String| self.api.as_ref().is_none_or(|only| only == api);
+        self.attributes.iter().any(|(api, all)| is_meant(api) && all.contains(name))
     }
 
     /// The API of a row: the one that it has `named`, or else that of `--api`. They must not

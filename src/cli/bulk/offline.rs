@@ -50,6 +50,8 @@ fn read<K: Kind, R: DeserializeOwned>(
     // A file of identities may be for another policy, with more attributes.
     let columns = Columns {
         fixed: K::COLUMNS,
+        exported: K::EXPORTED,
+        opt_in: Vec::new(),
         attributes: attributes.cloned().collect(),
         ignored: Vec::new(),
         ignores_others: scope.skips_incomplete,

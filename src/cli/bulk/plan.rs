@@ -95,11 +95,20 @@ impl<'c> Plan<'c> {
         let mut batch = Batch::default();
         let mut waiting = Vec::new();
         let mut doubts = BTreeSet::new();
+        let mut skipped = BTreeSet::new();
         let bar = progress("checking", text.len());
 
         while let Some(row) = rows.next(&mut plan.problems) {
             let line = row.line;
             plan.columns.extend(row.cells.iter().map(|(name, _)| name));
+            for name in row.skipped.iter().filter(|name| skipped.insert(**name)) {
+                let warning = format!(
+                    "--ignore-others skips the column `{name}`. To import it, add --column \
+                     {name}={name}; to silence this warning, add --ignore {name}"
+                );
+                plan.warnings.add(line, warning);
+            }
+
             let records = match K::read(row, scope) {
                 Ok(records) => records,
                 Err(why) => {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use serde::de::{Deserializer, MapAccess, Visitor};
+use serde::de::{DeserializeOwned, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::Value;
 
 use crate::policy::{is_null, is_placeholder};
@@ -54,6 +54,8 @@ pub(in crate::cli) struct Row<'c> {
     pub(super) line: u64,
     /// A text for each column of the row, also for the empty ones.
     pub(super) cells: Vec<(&'c str, String)>,
+    /// The row's [skipped](Column::Skipped) columns.
+    pub(super) skipped: Vec<&'c str>,
 }
 
 impl Row<'_> {
@@ -105,7 +107,7 @@ impl<'t, 'c> Rows<'t, 'c> {
     /// The next row that can be read. Those that cannot become problems.
     pub(super) fn next(&mut self, problems: &mut Problems) -> Option<Row<'c>> {
         loop {
-            let (line, cells) = match &mut self.source {
+            let (line, row) = match &mut self.source {
                 Source::Csv { records, header: Some(header) } => {
                     let record = records.next()?;
                     if header.len() > 1 && is_of_psql(&record) {
@@ -115,12 +117,14 @@ impl<'t, 'c> Rows<'t, 'c> {
                         && self.columns.is_header(cells, header)
                     {
                         *header = self.columns.header(record, problems)?;
+                        records.is_ignored = ignored_columns(header);
                         continue;
                     }
-                    (record.line, csv_cells(record, header))
+                    (record.line, csv_row(record, header))
                 }
                 Source::Csv { records, header } => {
-                    *header = Some(self.columns.header(records.next()?, problems)?);
+                    let header = header.insert(self.columns.header(records.next()?, problems)?);
+                    records.is_ignored = ignored_columns(header);
                     continue;
                 }
                 Source::JsonLines { rest: "", .. } => return None,
@@ -138,13 +142,13 @@ impl<'t, 'c> Rows<'t, 'c> {
                             problems.add(*line, advice);
                             return None;
                         }
-                        text => (*line, self.columns.json_cells(text)),
+                        text => (*line, self.columns.json_row(*line, text)),
                     }
                 }
             };
 
-            match cells {
-                Ok(cells) => return Some(Row { line, cells }),
+            match row {
+                Ok(row) => return Some(row),
                 Err(message) => problems.add(line, message),
             }
         }
@@ -164,13 +168,31 @@ impl Columns {
         header.ok()
     }
 
-    fn json_cells(&self, line: &str) -> Result<Vec<(&str, String)>, CellError> {
-        if line.len() > LINE_BYTES_MAX {
+    /// Measures the values of ignored fields without storing them. Stops at a syntax error.
+    fn ignored_json_bytes(&self, mut rest: &str) -> usize {
+        let mut bytes = 0;
+        while let Some(field) = rest.trim_start().strip_prefix(['{', ','])
+            && let Some((name, after_name)) = split_json::<String>(field)
+            && let Some(value) = after_name.trim_start().strip_prefix(':')
+            && let Some((IgnoredAny, after_value)) = split_json(value)
+        {
+            if self.is_ignored(&name) {
+                bytes += value.len() - after_value.len();
+            }
+            rest = after_value;
+        }
+        bytes
+    }
+
+    fn json_row(&self, line: u64, text: &str) -> Result<Row<'_>, CellError> {
+        let is_long = text.len() > LINE_BYTES_MAX;
+        if is_long && text.len() - self.ignored_json_bytes(text) > LINE_BYTES_MAX {
             return Err(CsvError::LongLine.into());
         }
 
-        let mut parser = serde_json::Deserializer::from_str(line);
-        let fields = parser.deserialize_map(Fields).and_then(|all| parser.end().map(|()| all));
+        let mut parser = serde_json::Deserializer::from_str(text);
+        let visitor = Fields { discards: |name: &str| is_long && self.is_ignored(name) };
+        let fields = parser.deserialize_map(visitor).and_then(|all| parser.end().map(|()| all));
         // serde's own message may repeat a value.
         let fields = fields.map_err(|error| {
             if error.is_eof() {
@@ -183,11 +205,15 @@ impl Columns {
         let columns = self.resolve(fields.iter().map(|(name, _)| name.as_str()));
         let columns = columns.map_err(CellError::Names)?;
 
-        let mut cells = Vec::new();
+        let mut row = Row { line, cells: Vec::new(), skipped: Vec::new() };
         for (column, (_, value)) in columns.into_iter().zip(fields) {
             let name = match column {
                 Column::Known(name) => name,
                 Column::Ignored => continue,
+                Column::Skipped(name) => {
+                    row.skipped.push(name);
+                    continue;
+                }
                 Column::Unnamed => return Err(CellError::UnnamedField),
             };
             let text = match value {
@@ -197,10 +223,21 @@ impl Columns {
                 other => key::scalar(&other),
             };
             let wrong = || CellError::NoScalar(name.to_owned());
-            cells.push((name, text.ok_or_else(wrong)?));
+            row.cells.push((name, text.ok_or_else(wrong)?));
         }
-        Ok(cells)
+        Ok(row)
     }
+}
+
+/// Parses the JSON value at the start of `text`, and returns it with the remaining text.
+fn split_json<T: DeserializeOwned>(text: &str) -> Option<(T, &str)> {
+    let mut values = serde_json::Deserializer::from_str(text).into_iter();
+    let value = values.next()?.ok()?;
+    Some((value, text.get(values.byte_offset()..)?))
+}
+
+fn ignored_columns(header: &[Column<'_>]) -> Vec<bool> {
+    header.iter().map(|column| matches!(column, Column::Ignored | Column::Skipped(_))).collect()
 }
 
 /// Whether a line is one that psql adds to a table: the rule below the header, or `(3 rows)`.
@@ -211,10 +248,7 @@ fn is_of_psql(record: &CsvRecord) -> bool {
     is_rule || line == "(1 row)" || count.is_some_and(|count| count.parse::<u64>().is_ok())
 }
 
-fn csv_cells<'c>(
-    record: CsvRecord,
-    header: &[Column<'c>],
-) -> Result<Vec<(&'c str, String)>, CellError> {
+fn csv_row<'c>(record: CsvRecord, header: &[Column<'c>]) -> Result<Row<'c>, CellError> {
     let found = record.cells?;
     // Spreadsheets may leave out empty cells at the end of a row, but they end its line.
     let named = header.iter().rposition(|column| *column != Column::Unnamed).map_or(0, |at| at + 1);
@@ -222,18 +256,19 @@ fn csv_cells<'c>(
         return Err(CellError::UnfinishedRow);
     }
 
-    let mut cells = Vec::new();
+    let mut row = Row { line: record.line, cells: Vec::new(), skipped: Vec::new() };
     for at in 0..found.len().max(named) {
         let text = found.get(at).map_or("", String::as_str);
         match header.get(at).unwrap_or(&Column::Unnamed) {
-            Column::Known(name) => cells.push((*name, csv_cell(name, text)?)),
+            Column::Known(name) => row.cells.push((*name, csv_cell(name, text)?)),
+            Column::Skipped(name) => row.skipped.push(*name),
             Column::Unnamed if !cell::trim(text).is_empty() => {
                 return Err(CellError::UnnamedColumn(at + 1));
             }
             Column::Unnamed | Column::Ignored => {}
         }
     }
-    Ok(cells)
+    Ok(row)
 }
 
 /// The text of a cell in the column `name`, unless some program has spoilt it.
@@ -258,9 +293,12 @@ fn csv_cell(name: &str, raw: &str) -> Result<String, CellError> {
 }
 
 /// Reads the fields of an object. A map would hide that one appears twice.
-struct Fields;
+struct Fields<F> {
+    /// Whether a field's value is replaced by `null` instead of being stored.
+    discards: F,
+}
 
-impl<'de> Visitor<'de> for Fields {
+impl<'de, F: Fn(&str) -> bool> Visitor<'de> for Fields<F> {
     type Value = Vec<(String, Value)>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -268,6 +306,15 @@ impl<'de> Visitor<'de> for Fields {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
-        std::iter::from_fn(|| fields.next_entry().transpose()).collect()
+        let mut all = Vec::new();
+        while let Some(name) = fields.next_key::<String>()? {
+            let value = if (self.discards)(&name) {
+                fields.next_value().map(|IgnoredAny| Value::Null)?
+            } else {
+                fields.next_value()?
+            };
+            all.push((name, value));
+        }
+        Ok(all)
     }
 }
