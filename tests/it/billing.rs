@@ -315,6 +315,60 @@ fn an_edit_of_the_meter_the_name_or_keep_hides_nothing() {
     assert!(month("2050-02").stderr.contains("not_kept"));
 }
 
+#[test]
+fn an_ended_limit_fails_a_month_and_alarms_a_poll_only_if_usage_may_have_continued() {
+    let directory = Directory::new("billing-ended");
+    // A name in parentheses is a limit without `keep`.
+    let policy = |limits: &str| {
+        let mut text = "schema = 1\n[api.shop.limit]\n".to_owned();
+        for word in limits.split(' ') {
+            let name = word.trim_matches(['(', ')']);
+            let keep = if name == word { ", keep = '400day'" } else { "" };
+            text += &format!("{name} = {{ calendar = '100/month'{keep} }}\n");
+        }
+        directory.write("p.toml", &text)
+    };
+    let first = policy("unkept removed renamed retired");
+    let daemon = serve_policy(&first, &["--for-tests"]);
+    let edits = [
+        "unkept renamed retired",
+        "unkept second retired",
+        "unkept third retired",
+        "unkept third interim",
+        "unkept third",
+        "(unkept) third",
+    ];
+    for (day, limits) in (10..).zip(edits) {
+        go_to(&daemon, &format!("2050-01-{day}T12:00:00Z"));
+        operate(&daemon, &format!("policy apply {}", policy(limits))).ok();
+    }
+    go_to(&daemon, "2050-04-10T12:00:00Z");
+
+    for (limit, has_continued) in
+        [("removed", false), ("retired", false), ("renamed", true), ("unkept", true)]
+    {
+        let totals = format!("history totals shop --limit {limit} --json");
+        let month = operate(&daemon, &format!("{totals} --month 2050-03"));
+        assert_eq!(
+            (month.code, &*month.stdout),
+            (if has_continued { 2 } else { 0 }, ""),
+            "{limit}"
+        );
+        assert!(month.stderr.contains("has kept no totals since"), "{month:?}");
+
+        let poll = operate(&daemon, &format!("{totals} --ended-after 2050-03-01T00:00:00Z")).ok();
+        assert_eq!(poll.stderr.contains("warning"), has_continued, "{poll:?}");
+    }
+}
+
+#[test]
+fn a_poll_warns_that_totals_are_only_in_memory() {
+    let directory = Directory::new("billing-in-memory");
+    let daemon = serve(&directory, &[]);
+    let poll = operate(&daemon, "history totals shop --ended-after 2026-01-01T00:00:00Z --json");
+    assert!(poll.ok().stderr.contains("warning: totals and credits are only in memory"));
+}
+
 /// Regression: the gap had only the second of the restart.
 #[test]
 fn a_crash_before_the_first_snapshot_leaves_a_gap_since_the_start() {

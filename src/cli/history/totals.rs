@@ -82,6 +82,7 @@ fn print(list: &ListArgs, mut query: HistoryQuery) -> Result<u8, ListError> {
     };
 
     printer.finish("no totals");
+    // Not subject to `is_polled`: the server warns a polling query only if usage may go unbilled.
     for warning in warnings {
         remark(&format!("warning: {warning}"));
     }

@@ -7,7 +7,7 @@ use hyper::StatusCode;
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::hex;
 use tollkeeper_engine::key::{Key, KeySpace};
-use tollkeeper_engine::totals::{Customer, Direction, Gap, SeriesId, Total, sorted};
+use tollkeeper_engine::totals::{Cause, Customer, Direction, Gap, Series, SeriesId, Total, sorted};
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};
@@ -18,7 +18,7 @@ use crate::bodies::{GapRow, HistoryQuery, LimitGap, TotalList, TotalRow};
 use crate::input::{deserialize, wrong};
 
 use super::close::{Close, Ends};
-use super::{Scope, bad_cursor, time_text};
+use super::{Scope, bad_cursor, is_named, time_text};
 
 /// A page ends once its names have so many bytes. JSON may need six times as many, and the commands
 /// read up to 8 MiB.
@@ -64,10 +64,16 @@ pub(crate) async fn totals(port: &AdminPort, request: HttpRequest) -> HttpResult
     let service = Arc::clone(&port.service);
     let answer = port.searching.run(move || {
         let mut list = find_totals(&service, &scope, start)?;
-        list.warnings.extend(renamed);
+        list.warnings.extend(renamed.filter(|_| !is_polling(&scope)));
         Ok(respond_json(&list))
     });
     answer.await?
+}
+
+/// Whether the query polls with `ended_after`. Billing scripts that do so raise an alarm for each
+/// new warning, so they only get warnings about usage that may go unbilled.
+fn is_polling(scope: &Scope) -> bool {
+    matches!(scope.ends, Ends::After(_))
 }
 
 /// Replaces the old name of a balance, whose totals have moved to the new one. Returns a warning
@@ -135,10 +141,13 @@ pub(crate) fn find_totals(
         let message = ended_text(&close, scope, ended_at);
         let is_empty = start.is_none() && totals.is_empty();
         let is_later = close.last_seconds.values().all(|wanted| ended_at <= wanted.opens_at);
-        if is_empty && is_later && matches!(scope.ends, Ends::In(_)) {
+        let may_be_unbilled = may_have_continued(service, scope, &close);
+        if may_be_unbilled && is_empty && is_later && matches!(scope.ends, Ends::In(_)) {
             return Err(wrong(message));
         }
-        warnings.push(message);
+        if may_be_unbilled || !is_polling(scope) {
+            warnings.push(message);
+        }
     }
 
     let away =
@@ -157,6 +166,45 @@ pub(crate) fn find_totals(
         attributes: scope.attributes.clone(),
         next: next.map(Cursor::text),
     })
+}
+
+/// Whether the usage of the queried limits, which have all ended, may have continued into the
+/// queried period: a limit only lost its `keep`, or another limit of the API replaced it.
+fn may_have_continued(core: &Core, scope: &Scope, close: &Close) -> bool {
+    let loaded = core.loaded();
+    let is_in_policy = |series: &Series| {
+        let mut limits = loaded.policy.api_limits();
+        limits.any(|(api, limit)| api.api() == scope.api && is_named(series, &limit.name))
+    };
+    let period_start = close.last_seconds.values().map(|wanted| wanted.opens_at).min();
+
+    // A replacement may have been replaced in turn, so visit the limits in order of their ends.
+    let mut all: Vec<&Series> =
+        close.finality.head.series.values().filter(|series| series.api == scope.api).collect();
+    all.cold_sort_by_key(|series| series.ended_at.unwrap_or(u32::MAX));
+    let queried = all.iter().filter(|series| scope.has(series));
+    let mut ends: Vec<u32> = queried.filter_map(|series| series.ended_at).collect();
+
+    for series in all {
+        if scope.has(series) {
+            if is_in_policy(series) {
+                return true;
+            }
+        } else if ends.iter().any(|end| began_at(series, *end)) {
+            match series.ended_at {
+                Some(end) if Some(end) <= period_start && !is_in_policy(series) => ends.push(end),
+                _ => return true,
+            }
+        }
+    }
+    false
+}
+
+/// Whether a series began at `second` and may have taken over earlier usage. A series does not
+/// store its start, but in that case it has a gap that ends there.
+fn began_at(series: &Series, second: u32) -> bool {
+    let mut gaps = series.gaps_of_absent();
+    gaps.any(|gap| matches!(gap.cause, Cause::NotKept | Cause::Unknown) && gap.span.to == second)
 }
 
 /// Says that the policy no longer has the limits that were asked for, and which it has.
