@@ -409,3 +409,36 @@ fn suggestions_touch_at_most_their_share_of_the_customers() {
         ["31 0", "29 2", "11 20"]
     );
 }
+
+#[test]
+fn a_heroku_log_counts_each_request_once_from_the_source_with_the_attributes() {
+    let log = |app_address: &str, app_lines: usize| {
+        let request = |second| {
+            let time = format!("2026-12-27T08:00:{second}.000000+00:00");
+            let app = format!(
+                "{time} app[web.1]: {app_address} - alice [27/Dec/2026:08:00:{second} +0000] \
+                 \"GET /a HTTP/1.1\" 200 5 \"-\" \"curl\"\n"
+            );
+            let router = format!(
+                "{time} heroku[router]: at=info method=GET path=\"/a\" host=a.example \
+                 fwd=\"1.2.3.4\" dyno=web.1 connect=1ms service=9ms status=200 bytes=5\n"
+            );
+            app.repeat(app_lines) + &router
+        };
+        (10..30).map(request).collect::<String>()
+    };
+
+    for (per, log, denied, hint) in [
+        ("user", log("1.2.3.4", 1), 5, "heroku logs --source heroku"),
+        ("ip", log("1.2.3.4", 1), 5, "heroku logs --source app"),
+        ("user", log("10.1.1.1", 1), 0, "heroku logs --source app"),
+        ("user", log("1.2.3.4", 2), 0, "heroku logs --source app"),
+    ] {
+        let api = format!("limit.u = {{ per = ['{per}'], fixed = '15/min' }}");
+        let directory = given("heroku", &api, &log);
+        let found = report(&directory, "");
+        assert_eq!([&found["requests"], &found["denied"]], [20, denied], "{per}: {log}");
+        let text = replay(&directory, "--policy p log").ok().stdout;
+        assert!(text.split_whitespace().collect::<Vec<_>>().join(" ").contains(hint), "{text}");
+    }
+}

@@ -62,12 +62,27 @@ pub enum LineError {
     /// It is an error or a notice that the server has written between the requests.
     #[error("it is a message of the server")]
     Message,
+    /// It is an application's line in a Heroku log whose requests come from the router's lines.
+    #[error(
+        "only the lines of Heroku's router count; to replay the application's lines instead, save \
+         them with `heroku logs --source app`"
+    )]
+    HerokuApplication,
+    /// It is the router's line in a Heroku log whose requests come from the application's lines.
+    #[error(
+        "only the application's lines count; to replay the lines of Heroku's router instead, save \
+         them with `heroku logs --source heroku`"
+    )]
+    HerokuRouter,
 }
 
 impl LineError {
     /// Whether the line is known to be nothing that a limiter would have been asked about.
     pub fn is_harmless(self) -> bool {
-        matches!(self, Self::Malformed | Self::Message)
+        matches!(
+            self,
+            Self::Malformed | Self::Message | Self::HerokuApplication | Self::HerokuRouter
+        )
     }
 }
 

@@ -6,23 +6,68 @@
 //! | a drain | `231 <158>1 TIME host heroku router - at=info …` |
 //! | Papertrail's archives | `ID TIME … heroku/router at=info …` |
 //!
-//! Only the router's lines are requests. The application may log each of them again.
+//! The router and the application may both log each request, so only one source counts. That is
+//! the router, unless [`SourceSample::can_replace`] prefers the application.
+
+use std::collections::BTreeSet;
 
 use memchr::memmem;
 
 use super::error::LineError;
 use super::fields::Fields;
 use super::formats::HEROKU;
-use super::names::{MeaningCache, Names};
+use super::names::{FORWARDED, IP, MeaningCache, Names};
+use super::options::ALWAYS;
 use super::prefix::cuts;
 use super::quoting::{Escapes, pairs, unescaped};
 
 /// How the notices of lost lines begin.
 const LOSSES: [&[u8]; 4] = [b"Error L10", b"Error L11", b"Error L12", b"Error L13"];
 
+/// The application's request count may differ from the router's by this much. A sample can end
+/// between the two lines of a request.
+const COUNT_TOLERANCE_PERCENT: usize = 10;
+
+/// A summary of the requests that one source has logged in the first lines of a file.
+#[derive(Default)]
+pub(super) struct SourceSample {
+    requests: usize,
+    /// The indexes of the wanted values that some request has, apart from [`ALWAYS`].
+    values: BTreeSet<usize>,
+    /// The address of each request that has one.
+    clients: Vec<Vec<u8>>,
+}
+
+impl SourceSample {
+    pub(super) fn add(&mut self, fields: &Fields) {
+        self.requests += 1;
+        for (index, value) in fields.values().enumerate().skip(ALWAYS.len()) {
+            if value.is_some_and(|value| !value.is_empty()) {
+                self.values.insert(index);
+            }
+        }
+
+        let last_hop =
+            fields.get(FORWARDED).and_then(|all| all.rsplit(|byte| *byte == b',').next());
+        self.clients.extend(fields.get(IP).or(last_hop).map(|client| client.trim_ascii().to_vec()));
+    }
+
+    /// Whether this source logs the same requests as `router`, with more of the wanted values. An
+    /// application that logs the router's address as the client's would distort limits per `ip`.
+    pub(super) fn can_replace(&self, router: &Self) -> bool {
+        let count_difference = self.requests.abs_diff(router.requests);
+        let known_clients = self.clients.iter().filter(|client| router.clients.contains(client));
+        count_difference * 100 <= router.requests * COUNT_TOLERANCE_PERCENT
+            && self.values.len() > router.values.len()
+            && self.values.is_superset(&router.values)
+            && known_clients.count() * 2 >= self.clients.len()
+    }
+}
+
 /// One line of such a log.
 pub(super) struct HerokuLine<'l> {
     time: &'l [u8],
+    pub(super) is_of_platform: bool,
     pub(super) is_of_router: bool,
     text: &'l [u8],
 }
@@ -65,6 +110,7 @@ impl<'l> HerokuLine<'l> {
         let padding = rest.iter().take_while(|byte| b":- \t".contains(byte)).count();
         Some(Self {
             time,
+            is_of_platform,
             is_of_router: is_of_platform && process == b"router",
             text: &rest[padding..],
         })
@@ -86,7 +132,11 @@ impl<'l> HerokuLine<'l> {
             return Err(LineError::Several);
         }
         if !self.is_of_router {
-            return Err(LineError::Message);
+            return Err(if self.is_of_platform {
+                LineError::Message
+            } else {
+                LineError::HerokuApplication
+            });
         }
         if memmem::find_iter(self.text, b" method=").nth(1).is_some() {
             return Err(LineError::Several);

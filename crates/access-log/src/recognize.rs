@@ -15,11 +15,11 @@ use tollkeeper_engine::cold_sort::ColdSort;
 use super::error::LineError;
 use super::fields::{Fields, Timing};
 use super::formats::{FORMATS, Format, GIVEN, Gateway, HEROKU, Syntax};
-use super::heroku::HerokuLine;
+use super::heroku::{HerokuLine, SourceSample};
 use super::messages::{has_level_and_text, is_message};
 use super::named::NamedReader;
 use super::names::{HOST_BEFORE, IP, METHOD, Meaning, MeaningCache, Names, PATH, STATUS};
-use super::options::Options;
+use super::options::{ALWAYS, Options};
 use super::prefix::{Cut, cut, cuts, is_host};
 use super::table::{Row, Table};
 use super::text::{Fit, TextReader};
@@ -96,6 +96,8 @@ pub(super) struct Recognizer<'n> {
     /// Whether the file has lines of Heroku's router. If not, those of an application are read like
     /// any others.
     has_router: bool,
+    /// Whether the application's lines count instead of the router's.
+    prefers_application: bool,
     router_meanings: MeaningCache,
 }
 
@@ -115,12 +117,34 @@ impl<'n> Recognizer<'n> {
             takes_first_address: false,
             table: None,
             has_router: false,
+            prefers_application: false,
             router_meanings: MeaningCache::default(),
         };
 
         recognizer.has_router = sample.iter().any(|line| recognizer.is_of_router(line));
+        if recognizer.has_router && options.wanted.len() > ALWAYS.len() {
+            recognizer.choose_heroku_source(sample);
+        }
         recognizer.learn(sample);
         recognizer
+    }
+
+    fn choose_heroku_source(&mut self, sample: &[Vec<u8>]) {
+        let mut router = SourceSample::default();
+        let mut application = SourceSample::default();
+        for text in sample.iter().map(|line| line.trim_ascii()) {
+            let (source, reading) = match HerokuLine::split(text) {
+                Some(line) if line.is_of_router => (&mut router, self.read_router(&line)),
+                Some(_) => (&mut application, self.read_in_best_layout(text)),
+                None => continue,
+            };
+            if reading.is_ok() {
+                source.add(&self.fields);
+            }
+        }
+
+        self.usual_layouts.clear();
+        self.prefers_application = application.can_replace(&router);
     }
 
     /// Finds the usual layouts and the usual grade, which is the median.
@@ -214,12 +238,17 @@ impl<'n> Recognizer<'n> {
         !self.has_given_pattern && HerokuLine::split(line).is_some_and(|line| line.is_of_router)
     }
 
-    /// `None` unless the line is from Heroku, and the file has lines of its router.
+    /// `None` unless the line is from Heroku, and the file has lines of its router. Also `None` for
+    /// an application's line that counts, which is read like any other log's.
     fn read_heroku(&mut self, line: &[u8]) -> Option<Result<Reading, LineError>> {
         if !self.has_router {
             return None;
         }
-        HerokuLine::split(line).map(|line| self.read_router(&line))
+        let line = HerokuLine::split(line)?;
+        if self.prefers_application && (line.is_of_router || !line.is_of_platform) {
+            return line.is_of_router.then_some(Err(LineError::HerokuRouter));
+        }
+        Some(self.read_router(&line))
     }
 
     fn read_router(&mut self, line: &HerokuLine<'_>) -> Result<Reading, LineError> {
