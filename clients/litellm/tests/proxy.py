@@ -77,6 +77,7 @@ def models(url):
     yield model("impatient", "openai/gpt-4o", "stuck", timeout=0.5)
     yield model("endless", "openai/gpt-4o", max_tokens=-1)
     yield model("small", "openai/gpt-4")
+    yield model("wild/*", "openai/*")
     yield model("instruct", "text-completion-openai/gpt-3.5-turbo-instruct")
     yield model("embed", "openai/text-embedding-3-small")
     yield model("transcribe", "openai/gpt-4o-transcribe")
@@ -110,6 +111,7 @@ class Proxy:
             "model_list": list(models(self.provider.url)),
             "router_settings": {
                 "num_retries": 0,
+                "model_group_alias": {"large": "gpt", "hidden": {"model": "gpt", "hidden": True}},
                 "disable_cooldowns": True,
                 "fallbacks": [{"falls-back": ["claude"]}],
                 "content_policy_fallbacks": [{"gpt-filtered": ["claude"]}],

@@ -580,6 +580,63 @@ limit.requests = { per = ["team"], calendar = "2/month", keep = "90day" }
                 self.assertFalse(self.proxy.http.request(**request).is_success)
                 self.assertEqual((len(self.provider.bodies), self.provider.served, self.charged()), (1, [], {}))
 
+    def test_a_token_limit_covers_other_names_of_its_model(self):
+        def openai(model):
+            return chat(model) | {"url": "/openai_passthrough/v1/chat/completions"}
+
+        nameless = post("/openai_passthrough/v1/chat/completions", messages=HELLO)
+        batch = post("/v1/batches", input_file_id="f")
+        refused = {
+            "gpt": [
+                response("large", background=True),
+                response("hidden", background=True),
+                chat("small,large"),
+                post("/openai_passthrough/v1/batches", input_file_id="f", model="small"),
+            ],
+            "large": [openai("gpt-4o"), nameless],
+            "wild/*": [openai("gpt-4o"), openai("o3"), nameless, batch],
+            "wild/o3": [openai("o3"), chat(extra_body={"model": "o3"}), nameless, batch],
+            "gpt-4o": [openai("gpt-4o"), nameless],
+            "claude": [message("claude-sonnet-4-5-20250929") | {"url": PASS_THROUGH["url"]}],
+        }
+        passing = {
+            "gpt": [openai("o3")],
+            "large": [response(background=True), openai("o3")],
+            "wild/*": [PASS_THROUGH, response(background=True)],
+            "wild/o3": [openai("gpt-4o")],
+        }
+        for model, requests in refused.items():
+            self.apply(self.tokens % f'on = {{ model = "{model}" }}')
+            for request in requests:
+                with self.kind("refused", model, request):
+                    self.assertIn("cannot meter", self.send(request, 403).text)
+                    self.assertEqual((self.provider.bodies, self.charged()), ([], {}))
+            for request in passing.get(model, []):
+                with self.kind("passes", model, request):
+                    self.assert_limited(request)
+
+    def test_a_metered_call_has_the_alias_as_its_model(self):
+        for model, status in (("large", 429), ("gpt", 200)):
+            with self.kind(model):
+                self.apply(f'limit.tokens = {{ on = {{ model = "{model}" }}, meter = "tokens", sliding = "1/hour" }}')
+                self.send(chat("large"), status)
+
+    def test_a_request_total_passes_beside_a_token_limit_for_others(self):
+        self.proxy.apply(self.policy.replace("2/month", "unlimited/month") + self.tokens % 'on = { team = "other" }')
+        for request in (PASS_THROUGH, response(background=True)):
+            with self.kind(request["url"]):
+                self.send(request)
+                self.assertEqual(self.charged(), {"requests": 1})
+
+    def test_a_new_token_limit_denies_the_first_metered_calls(self):
+        with self.kind("before"):
+            self.apply()
+            self.send(chat())
+        with self.kind("after"), ThreadPoolExecutor(6) as pool:
+            self.apply('limit.tokens = { meter = "tokens", sliding = "1/hour" }')
+            list(pool.map(lambda _: self.send(chat(), 429), range(6)))
+            self.assertEqual((self.provider.bodies, self.charged()), ([], {}))
+
     def test_several_models_cannot_evade_a_request_limit_per_model(self):
         self.apply('limit.each = { per = ["team", "model"], sliding = "5/hour" }')
         with self.kind("several models"):

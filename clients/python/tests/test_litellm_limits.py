@@ -1,5 +1,6 @@
 """The LiteLLM adapter refuses a call only if an applicable limit would be charged incorrectly. Runs without LiteLLM."""
 
+import asyncio
 import hashlib
 import os
 import tempfile
@@ -20,6 +21,8 @@ PASS_THROUGH = [Obstacle("pass_through")]
 
 TWO_CALLS = 'limit.calls = { per = ["key"], sliding = "2/hour" }\n'
 OTHER_TEAM = 'limit.other = { on = { team = "b" }, meter = "tokens", sliding = "100/hour" }\n'
+TOTAL = 'limit.total = { per = ["key"], calendar = "unlimited/month", keep = "40day" }\n'
+SHARED_TOTAL = 'limit.total = { calendar = "unlimited/month", keep = "40day" }\n'
 PRICE = "meter.price = { input = 2, output = 10 }\n"
 FEE = "meter.fee = { requests = 50 }\n"
 
@@ -53,6 +56,9 @@ NEEDS_NO_USAGE = {
     "shadow sum": TWO_CALLS + PRICE + 'limit.plan = { meter = "price", sliding = "100/hour", mode = "shadow" }',
     "permits": OTHER_TEAM + 'limit.open = { concurrent = 2, lease = "1min" }',
     "cap": TWO_CALLS + OTHER_TEAM + "limit.size = { cap = 1 }",
+    "request total": TWO_CALLS + OTHER_TEAM + TOTAL,
+    "request total and unknown meter": TWO_CALLS + TOTAL + 'limit.i = { on = "/v1/*", meter = "i", fixed = "9/day" }',
+    "requests as debt": OTHER_TEAM + 'limit.calls = { per = ["key"], sliding = "2/hour", charge = "debt" }',
     "unlimited window": OTHER_TEAM + 'limit.calls = { fixed = "2/hour, unlimited/day" }',
     "sum of requests": FEE + 'limit.fees = { meter = "fee", sliding = "100/hour" }',
     "sum of requests and other team": OTHER_TEAM + FEE + 'limit.fees = { meter = "fee", sliding = "100/hour" }',
@@ -72,6 +78,9 @@ NEEDS_USAGE = {
     "sum with a fee": 'meter.p = { requests = 1, output = 0.001 }\nlimit.plan = { meter = "p", sliding = "100/hour" }',
     "billed without a quota": tokens('calendar = "unlimited/month", keep = "90day"'),
     "sum billed without a quota": PRICE + 'limit.plan = { meter = "price", calendar = "unlimited/month" }',
+    "billed beside a request total": TOTAL + tokens('calendar = "unlimited/month"'),
+    "own sum with a fee billed without a quota": "meter.p = { requests = 1, output = 1 }\n"
+    + 'limit.plan = { per = ["key"], meter = "p", calendar = "unlimited/month" }',
     "debt": tokens('sliding = "100/hour", charge = "debt"'),
     "debt beside a split chain": tokens('fixed = "9/day", charge = "debt"') + chain("requests", 9, "unlimited", "true"),
     "chain": chain("tokens", 100, "unlimited", "false"),
@@ -131,6 +140,65 @@ class Limits(unittest.IsolatedAsyncioTestCase):
         with self.assertRaises(catalog.Unmeterable):
             await self.call()
         self.assertEqual(await self.remaining("calls.hour"), 2)
+
+    async def test_the_first_calls_after_a_policy_change_send_the_new_meter(self):
+        for meter, amount in (("tokens", 40), ("microdollars", 60)):
+            with self.subTest(meter):
+                self.apply(TOTAL if meter == "tokens" else TOTAL + tokens('sliding = "1000/hour"'))
+                await self.call([])
+                self.apply(TOTAL + f'limit.new = {{ meter = "{meter}", sliding = "{amount}/hour" }}')
+                calls = [self.meters.reserve(CALL, Usage(30, 10, dollars=60e-6), 1) for _ in range(6)]
+                results = await asyncio.gather(*calls, return_exceptions=True)
+                granted = [result.granted for result in results if not isinstance(result, Denied)]
+                self.assertEqual(granted, [{"requests": 1, meter: amount}])
+
+    async def test_a_policy_change_does_not_charge_a_call_twice(self):
+        always = 'limit.calls = { sliding = "9/hour", charge = "always" }\n'
+        await self.call([])
+        self.apply(always + tokens('sliding = "100/hour"'))
+        await self.meters.reserve(CALL, Usage(30, 10), 1)
+        self.assertEqual((await self.remaining("calls.hour"), await self.remaining("usage.hour")), (8, 60))
+
+    async def test_removing_the_last_usage_limit_applies_to_the_next_call(self):
+        self.apply(SHARED_TOTAL + tokens('sliding = "100/hour"'))
+        await self.call([])
+        self.apply(SHARED_TOTAL + TWO_CALLS)
+        await self.assert_admits_two_calls()
+
+    async def test_a_check_without_a_reservation_sees_a_new_token_limit(self):
+        await self.meters.check(CALL, PASS_THROUGH)
+        self.apply(tokens('sliding = "100/hour"'))
+        with self.assertRaises(catalog.Unmeterable):
+            await self.meters.check(CALL, PASS_THROUGH)
+
+    async def test_the_refusal_for_a_shared_total_names_the_limit_and_the_remedy(self):
+        self.apply(SHARED_TOTAL + OTHER_TEAM)
+        with self.assertRaisesRegex(catalog.Unmeterable, "`total`.*large finite quota"):
+            await self.call()
+        self.apply(SHARED_TOTAL.replace("unlimited", "1000000000") + OTHER_TEAM)
+        await self.call()
+
+    async def test_a_call_that_may_use_any_model(self):
+        obstacles = [Obstacle("batches", other_models=frozenset(["gpt"]), any_model=True)]
+        on_model = 'sliding = "100/hour", on = { model = "o3" }'
+        self.apply(TWO_CALLS + TOTAL + tokens(on_model))
+        with self.assertRaisesRegex(catalog.Unmeterable, "any model, so `usage` may"):
+            await self.call(obstacles)
+
+        for policy in (
+            'log_attrs = ["model"]\n' + TOTAL + OTHER_TEAM,
+            TWO_CALLS + TOTAL + tokens(on_model + ', mode = "shadow"'),
+            'limit.calls = { sliding = "2/hour", on = { model = "o3" } }',
+        ):
+            with self.subTest(policy):
+                self.apply(policy)
+                await self.call(obstacles)
+
+    async def test_debt_on_another_model_of_the_call_refuses_it(self):
+        self.apply(tokens('sliding = "100/hour", on = { model = "gpt" }'))
+        await self.client.adjust("litellm", CALL | {"model": "gpt"}, 101, limit="usage.hour")
+        with self.assertRaises(catalog.Unmeterable):
+            await self.call([Obstacle("pass_through", other_models=frozenset(["gpt"]))])
 
     async def test_the_operator_can_let_a_kind_pass(self):
         self.apply(TWO_CALLS + tokens('sliding = "100/hour"'))
@@ -202,3 +270,7 @@ class Limits(unittest.IsolatedAsyncioTestCase):
                 await self.call()
             await self.meters.reserve(CALL, Usage(prompt=30, answer=10), 1)
             self.assertEqual(await self.remaining("usage.hour"), 60)
+
+            files = [{"name": "p.toml", "text": f"schema = 1\n[api.litellm]\n{TOTAL}"}]
+            self.server.post("/v1/policy", {"origin": "test", "files": files})
+            await self.call()

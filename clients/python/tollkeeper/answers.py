@@ -13,6 +13,7 @@ NO_SUCH_TIME = 2**64 - 1
 NO_LIMIT, NO_BODY, MEMORY_POSITION, LOCAL_POSITION = 0xFFFF, 0xFFFFFFFF, 0xFFFFFFFF, 0xFFFFFFFE
 NUMBERS, RENDERED = 0x0001, 0x0002
 UNMATCHED, FAILED_OPEN, PERMIT, RESERVATION, SUBJECT = 0x0100, 0x0200, 0x0800, 0x1000, 0x4000
+_KEY_SLOT, _SELECT_SLOT, _ENFORCE_MODE = 2, 3, 1
 _TOO_SHORT = "an answer ends within a field"
 
 E = TypeVar("E", bound=IntEnum)
@@ -178,6 +179,8 @@ class Handle:
     denied_status: int = 429
     policy_version: int = 0
     static_headers: list[tuple[str, bytes]] = field(default_factory=list)
+    deciding_attributes: frozenset[str] = frozenset()  # Attributes that select a limit, a quota or a counter.
+    enforced_limits: frozenset[str] = frozenset()
 
     def __post_init__(self) -> None:
         self.header_bits = [(1 << place, name.encode()) for place, name in enumerate(self.headers)]
@@ -185,20 +188,19 @@ class Handle:
 
     @staticmethod
     def read(reader: Reader) -> Handle:
-        def name_after(form: str) -> str:
-            reader.take(form)
-            return reader.name()
-
         number, unavailable, reports, status, layout, version = reader.take("IBBHQQ")
         _api, _class = reader.name(), reader.name()
-        attributes = [name_after("BB") for _ in range(reader.number("B"))]
+        slots = [(reader.take("BB")[0], reader.name()) for _ in range(reader.number("B"))]
+        attributes = [name for _, name in slots]
+        deciding = frozenset(name for use, name in slots if use in (_KEY_SLOT, _SELECT_SLOT))
         meters = [reader.name() for _ in range(reader.number("B"))]
-        windows = [(name_after("BBQ"), reader.name()) for _ in range(reader.number("H"))]
-        limits = [f"{name}.{window}" if window else name for name, window in windows]
+        windows = [(reader.take("BBQ")[1], reader.name(), reader.name()) for _ in range(reader.number("H"))]
+        limits = [f"{name}.{window}" if window else name for _, name, window in windows]
+        enforced = frozenset(name for mode, name, _ in windows if mode == _ENFORCE_MODE)
         headers = [reader.name() for _ in range(reader.number("B"))]
         static = [(reader.name(), reader.counted()) for _ in range(reader.number("B"))]
         names = attributes, meters, limits, headers
-        return Handle(number, layout, unavailable == 1, *names, reports == 1, status, version, static)
+        return Handle(number, layout, unavailable == 1, *names, reports == 1, status, version, static, deciding, enforced)
 
 
 @dataclass

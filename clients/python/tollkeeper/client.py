@@ -109,6 +109,10 @@ class Denied(Error):
         self.answer = answer
 
 
+class _LayoutChanged(Error):
+    """The costs of a reservation were computed for a handle that has become stale."""
+
+
 class _FailedOpen(Exception):
     """A node allowed the request without the log. The argument is its answer, in case no node does better."""
 
@@ -242,8 +246,22 @@ class AsyncClient:
         self, api: str, attributes: Attributes, costs: Amounts, *, at_least: Amounts = {}, lease: float | None = None
     ) -> AsyncReservation:
         """Sets estimated costs aside, or raises `Denied`. With `at_least`, less may be granted."""
+        return await self._reserve(api, attributes, costs, at_least, lease)
+
+    async def _reserve(
+        self,
+        api: str,
+        attributes: Attributes,
+        costs: Amounts,
+        at_least: Amounts,
+        lease: float | None,
+        layout: int | None = None,
+    ) -> AsyncReservation:
+        """With `layout`, raises `_LayoutChanged` instead of sending the costs with a handle of another layout."""
 
         def request(handle: Handle) -> Request[Answer]:
+            if layout not in (None, handle.layout):
+                raise _LayoutChanged(f"the policy of `{api}` changed during the request")
             return requests.reserve(handle, attributes, costs, at_least, lease, DETAILS)
 
         async def give_back() -> None:

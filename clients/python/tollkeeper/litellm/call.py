@@ -87,7 +87,9 @@ class Bill:
 
         self.estimate = estimate
         self.attributes["model"] = model
-        obstacles = [*self.obstacles, *model_obstacles]
+        names = estimates.routed_names(model) if self.obstacles else frozenset()
+        obstacles = [replace(obstacle, other_models=obstacle.other_models | names) for obstacle in self.obstacles]
+        obstacles += model_obstacles
         self.call = Call(self.id, await self.meters.reserve(dict(self.attributes), estimate, self._requests, obstacles))
 
     def owns(self, params: Data) -> bool:

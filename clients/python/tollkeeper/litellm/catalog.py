@@ -30,9 +30,9 @@ OBJECT_APIS = (
 class Unmeterable(Exception):
     """A limit needs usage that the adapter cannot measure, and the operator has not let the call pass."""
 
-    def __init__(self, kind: str) -> None:
+    def __init__(self, kind: str, reason: str = "a limit depends on their usage") -> None:
         super().__init__(
-            f"Tollkeeper cannot meter calls with `{kind}`, and a limit depends on their usage; "
+            f"Tollkeeper cannot meter calls with `{kind}`, and {reason}; "
             f"to let them pass unmetered, add `{kind}` to the proxy's TOLLKEEPER_UNMETERED"
         )
 

@@ -1,6 +1,7 @@
 """Estimates the cost of a call, and limits an answer whose length nobody else has limited."""
 
 import os
+import re
 from dataclasses import dataclass
 
 import litellm
@@ -28,6 +29,8 @@ TEXT_CALLS = (*LENGTH_FIELDS, "agenerate_content", "agenerate_content_stream", "
 PROMPT_FIELDS = ("prompt", "input", "system", "instructions", "tools", "contents", "query", "documents")
 MEDIA_FIELDS = ("image_url", "video_url", "input_audio", "file_data", "inlineData", "inline_data")
 OPAQUE_FIELDS = ("encrypted_content", "signature", "thoughtSignature")
+# Anthropic's undated model names stand for a snapshot such as `claude-sonnet-4-5-20250929`.
+SNAPSHOT_SUFFIX = re.compile(r"[-@]\d{8}$")
 
 
 @dataclass
@@ -71,16 +74,73 @@ def public_name(model: str) -> str:
 
 
 def model_names() -> frozenset[str]:
-    router = proxy_server.llm_router
-    return frozenset(router.model_names if router else ())
+    """Returns every name in the config: model groups, their aliases, and the providers' names."""
+    names = {name for group, _, real in _routes() for name in (group, real)}
+    return frozenset(names | _group_aliases().keys())
+
+
+def has_wildcard_routes() -> bool:
+    return any("*" in group for group, _, _ in _routes())
+
+
+def routed_names(model: str) -> frozenset[str]:
+    """Returns the model's public name and, if that is an alias, the names that LiteLLM resolves it to."""
+    targets = _group_aliases()
+    names = {public_name(model)}
+    while model in targets:
+        model = targets.pop(model)
+        names.add(public_name(model))
+    return frozenset(names)
 
 
 def aliases(model: str) -> frozenset[str]:
-    """Returns the model's public name, and those of the deployments that the provider knows by this name."""
+    """Returns the `routed_names`, and the public names of the deployments that the provider knows by this name."""
+    undated = SNAPSHOT_SUFFIX.sub("", model)
+    groups = {group for group, _, real in _routes() if SNAPSHOT_SUFFIX.sub("", real) == undated}
+    return routed_names(model) | _with_group_aliases(groups)
+
+
+def wildcard_names(model: str, route_provider: str = "") -> frozenset[str]:
+    """Returns the names under which wildcard routes serve a provider's model, such as `wild/o3` for `o3`."""
+    names = set()
+    for group, provider, real in _routes():
+        match = "*" in real and re.fullmatch(re.escape(real).replace(r"\*", "(.*)"), model)
+        if match and (not provider or _may_serve(provider, model, route_provider)):
+            name = group
+            for segment in match.groups():
+                name = name.replace("*", segment, 1)
+            names.add(name)
+    return _with_group_aliases(names)
+
+
+def _may_serve(provider: str, model: str, route_provider: str) -> bool:
+    if route_provider:
+        return route_provider in provider
+    listed = litellm.model_cost.get(model, {}).get("litellm_provider")
+    if listed == provider or f"{provider}/{model}" in litellm.model_cost:
+        return True
+    # Any provider may have a model that neither LiteLLM nor the config knows.
+    return not listed and model not in model_names()
+
+
+def _routes() -> list[tuple[str, str, str]]:
+    """Returns the public name, the provider (if stated) and the provider's model name of each deployment."""
     router = proxy_server.llm_router
-    entries = router.model_list if router else []
-    names = [entry["model_name"] for entry in entries if entry["litellm_params"]["model"].partition("/")[2] == model]
-    return frozenset([public_name(model), *names])
+    routes = []
+    for entry in router.model_list if router else []:
+        provider, _, real = entry["litellm_params"]["model"].partition("/")
+        routes.append((entry["model_name"], provider if real else "", real or provider))
+    return routes
+
+
+def _group_aliases() -> dict[str, str]:
+    router = proxy_server.llm_router
+    entries = litellm.model_alias_map | ((router.model_group_alias or {}) if router else {})
+    return {alias: str(member(target, "model") or target) for alias, target in entries.items()}
+
+
+def _with_group_aliases(groups: set[str]) -> frozenset[str]:
+    return frozenset(groups | {alias for alias in _group_aliases() if groups & routed_names(alias)})
 
 
 def estimate(model: str, data: Data, call_type: str, team: str | None = None) -> Usage:

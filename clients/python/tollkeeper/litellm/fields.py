@@ -10,7 +10,17 @@ from litellm.litellm_core_utils.audio_utils.utils import calculate_request_durat
 from litellm.proxy import proxy_server
 from litellm.types.utils import all_litellm_params
 
-from .estimates import TEXT_CALLS, Deployment, aliases, deployments, model_names, public_name
+from .estimates import (
+    TEXT_CALLS,
+    Deployment,
+    aliases,
+    deployments,
+    has_wildcard_routes,
+    model_names,
+    public_name,
+    routed_names,
+    wildcard_names,
+)
 from .probes import Obstacle
 from .usage import Data, member
 
@@ -46,9 +56,14 @@ REROUTING = (
 NESTED_CALLS = ("advisor", "summaries", "silent_model")
 # These kinds use the model that the request names. Others, such as batches, take it from a stored object.
 BOUND_TO_MODEL = ("pass_through", "realtime", "queue", "videos", "ocr", "decisions", "internal", "loops")
+# These kinds reach models only through LiteLLM's router. Others can use a provider's model that the config lacks.
+ROUTED = (*NESTED_CALLS, "mcp", "search", "realtime")
 MONEY = frozenset(["microdollars"])
 # Pass-through routes of Gemini, Vertex AI, Bedrock and Azure name the model in the path.
 MODEL_IN_PATH = re.compile(r"/(?:models?|deployments)/([^/]+?)(?::[A-Za-z]+)?(?:/|$)")
+PROVIDER_IN_PATH = re.compile(r"/(openai|anthropic|gemini|vertex|bedrock|azure|cohere|mistral|vllm)[-_/]")
+# On these pass-through routes, a stored object selects the model, whatever the body says.
+STORED_MODEL_PATH = re.compile(r"/(?:batches|threads)(?:/|$)")
 
 
 def obstacles(sent: Data, data: Data, call_type: str) -> Iterator[str]:
@@ -89,14 +104,14 @@ def call_obstacle(kind: str, data: Data, call_type: str) -> Obstacle:
     """Describes which meters and models one of the `obstacles` of a call hides."""
     extra = data.get("extra_body")
     if kind == "several_models":
-        models = frozenset(public_name(name.strip()) for name in str(data["model"]).split(","))
+        models = frozenset(name for part in str(data["model"]).split(",") for name in routed_names(part.strip()))
         return Obstacle(kind, other_models=models, replaces_model=True)
     if kind in REROUTING or (kind == "extra_body" and (not isinstance(extra, dict) or "models" in extra)):
-        return Obstacle(kind, other_models=model_names(), replaces_model=True)
+        return _any_model_obstacle(kind, replaces_model=True)
     if kind == "extra_body" and (model := member(extra, "model")):
-        return Obstacle(kind, other_models=aliases(str(model)), replaces_model=True)
+        return Obstacle(kind, other_models=aliases(str(model)) | wildcard_names(str(model)), replaces_model=True)
     if kind in NESTED_CALLS:
-        return Obstacle(kind, other_models=model_names())
+        return _any_model_obstacle(kind)
 
     is_price = "cost_per_" in kind or "token_cost" in kind
     is_media = kind in ("plain_transcripts", "speech_by_length", "stream", "extra_body")
@@ -110,8 +125,20 @@ def route_obstacle(kind: str, model: str, path: str) -> Obstacle:
     names = [name for name in (model, *MODEL_IN_PATH.findall(path)) if name]
     # Each message on a WebSocket for responses names its own model.
     if not names or kind not in BOUND_TO_MODEL or (kind == "realtime" and path.endswith("/responses")):
-        return Obstacle(kind, other_models=model_names())
-    return Obstacle(kind, other_models=frozenset(alias for name in names for alias in aliases(name)))
+        return _any_model_obstacle(kind)
+    if kind == "pass_through" and STORED_MODEL_PATH.search(path):
+        return _any_model_obstacle(kind)
+
+    models = {alias for name in names for alias in aliases(name)}
+    if kind == "pass_through":
+        provider = PROVIDER_IN_PATH.match(path)
+        models.update(*(wildcard_names(name, provider[1] if provider else "") for name in names))
+    return Obstacle(kind, other_models=frozenset(models))
+
+
+def _any_model_obstacle(kind: str, replaces_model: bool = False) -> Obstacle:
+    any_model = kind not in ROUTED or has_wildcard_routes()
+    return Obstacle(kind, other_models=model_names(), replaces_model=replaces_model, any_model=any_model)
 
 
 def has_tokens(data: Data, call_type: str) -> bool:

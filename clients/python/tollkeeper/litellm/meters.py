@@ -1,16 +1,22 @@
 """Reserves usage on those meters that the policy has."""
 
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import TypeVar
 
-from ..answers import Code, Error, Refused
-from ..client import AsyncClient, AsyncReservation
+from ..answers import Code, Error, Handle, Refused
+from ..client import AsyncClient, AsyncReservation, _LayoutChanged
 from ..requests import prepare
 from . import catalog, probes
 from .probes import Attributes, Inconclusive, Obstacle
 from .sums import PEEK_FORBIDDEN, has_unit_weights, meters_by_limit
 from .usage import PARTS, TOTALS, USAGE_METERS, Usage
+
+# A call is decided again after each concurrent policy change, up to this many times in total.
+ATTEMPTS_MAX = 4
+
+T = TypeVar("T")
 
 
 class UnknownMeters(Exception):
@@ -34,8 +40,40 @@ class Meters:
         self, attributes: Attributes, usage: Usage, requests: int, obstacles: Collection[Obstacle] = ()
     ) -> AsyncReservation:
         """Reserves the usage, unless a limit that applies to the call would be charged incorrectly."""
-        await self._prepare()
-        handle = self.client._handles[self.api]
+        return await self._with_current_handle(
+            lambda handle: self._reserve(handle, attributes, usage, requests, obstacles)
+        )
+
+    async def check(self, attributes: Attributes, obstacles: Collection[Obstacle]) -> None:
+        """Raises if a limit needs missing usage, or if that cannot be ruled out. Charges nothing."""
+        # A handle without usage meters causes no peek, so nothing else would reveal that it is stale.
+        await self._refresh_handle()
+        await self._with_current_handle(lambda handle: self._check(handle, attributes, obstacles))
+
+    async def _with_current_handle(self, decide: Callable[[Handle], Awaitable[T]]) -> T:
+        """Repeats `decide` if it has worked with a stale handle, since costs and refusals depend on the handle."""
+        if self.api not in self.client._handles:
+            await self._refresh_handle()
+        for _ in range(ATTEMPTS_MAX):
+            handle = self.client._handles[self.api]
+            try:
+                return await decide(handle)
+            except _LayoutChanged:
+                continue
+            except (catalog.Unmeterable, MisnamedSum, UnknownMeters):
+                # Cached results and forbidden peeks do not validate the handle.
+                with suppress(Error):
+                    await self._refresh_handle()
+                if self.client._handles[self.api] == handle:
+                    raise
+        raise Error(f"the policy of `{self.api}` changed during each of {ATTEMPTS_MAX} attempts")
+
+    async def _refresh_handle(self) -> None:
+        self.client._handles[self.api] = await self.client._ask(self.api, lambda _: prepare(self.api))
+
+    async def _reserve(
+        self, handle: Handle, attributes: Attributes, usage: Usage, requests: int, obstacles: Collection[Obstacle]
+    ) -> AsyncReservation:
         try:
             await self._check_limits(attributes, obstacles)
             is_checked = True
@@ -43,25 +81,23 @@ class Meters:
             is_checked = False
         await self._check_sums(attributes)
 
-        amounts = self.amounts(usage, self.client._handles[self.api].meters)
+        amounts = self.amounts(usage, handle.meters)
         if not requests or not amounts:
             amounts["requests"] = requests
-        reservation = await self.client.reserve(self.api, attributes, amounts, lease=self.lease)
+        reservation = await self.client._reserve(self.api, attributes, amounts, {}, self.lease, handle.layout)
 
-        # Check again if the peeks predicted a denial or an outage, or if the policy's meters have changed.
-        is_checked &= handle.layout == self.client._handles[self.api].layout
-        if not is_checked and reservation.answer.reservation:
+        # Check again if the peeks predicted a denial or an outage that did not occur. Even if no limit applies to the
+        # call's own attributes, one may apply to another model that the call can use.
+        if not is_checked and (reservation.answer.reservation or not reservation.answer.failed_open):
             try:
-                await self.check(attributes, obstacles)
+                await self._check(handle, attributes, obstacles)
             except BaseException:
                 with suppress(Error):
                     await reservation.cancel()
                 raise
         return reservation
 
-    async def check(self, attributes: Attributes, obstacles: Collection[Obstacle]) -> None:
-        """Raises if a limit needs missing usage, or if that cannot be ruled out. Charges nothing."""
-        await self._prepare()
+    async def _check(self, handle: Handle, attributes: Attributes, obstacles: Collection[Obstacle]) -> None:
         try:
             await self._check_limits(attributes, obstacles)
         except probes.FailedOpen:
@@ -69,10 +105,8 @@ class Meters:
         except Inconclusive:
             for obstacle in obstacles:
                 catalog.admit(obstacle.kind)
-
-    async def _prepare(self) -> None:
-        if self.api not in self.client._handles:
-            await self.client._ask(self.api, lambda _: prepare(self.api))
+        if self.client._handles[self.api].layout != handle.layout:
+            raise _LayoutChanged
 
     async def _check_limits(self, attributes: Attributes, obstacles: Collection[Obstacle]) -> None:
         for obstacle in obstacles:

@@ -3,6 +3,7 @@
 The protocol says which limits apply to a request, but not which meters they read. A probe therefore compares three
 peeks, which charge nothing: one without costs, one with a huge cost on the missing meters, and one with a huge cost on
 the other meters. A limit that reads a meter denies the huge cost, or passes it on to the next link of its chain.
+For a limit that reacts to no peek, the USAGE operation states the meter, provided that the counter is the caller's own.
 """
 
 import asyncio
@@ -12,6 +13,7 @@ from math import inf
 
 from ..answers import Answer, Code, Refused
 from ..client import AsyncClient
+from .catalog import Unmeterable
 from .sums import COST_MAX, peek_within_range
 from .usage import USAGE_METERS
 
@@ -32,6 +34,7 @@ class Obstacle:
     missing_meters: frozenset[str] = USAGE_METERS
     other_models: frozenset[str] = frozenset()  # Models that may serve the call, besides its `model` attribute.
     replaces_model: bool = False  # True if even the request would be counted under the wrong model.
+    any_model: bool = False  # True if the call may also use models that `other_models` cannot enumerate.
 
 
 @dataclass
@@ -55,15 +58,19 @@ class FailedOpen(Inconclusive):
 
 
 async def is_blocking(client: AsyncClient, api: str, attributes: Attributes, obstacle: Obstacle) -> bool:
-    """Returns whether a limit would be undercharged if the call passed despite the obstacle."""
+    """Returns whether a limit would be undercharged if the call passed despite the obstacle.
+
+    Raises `Unmeterable`, which names the limits, if that can be neither confirmed nor ruled out.
+    """
     handle = client._handles[api]
-    models = obstacle.other_models if "model" in handle.attributes else frozenset()
+    reads_model = "model" in handle.deciding_attributes
+    models = obstacle.other_models - {attributes.get("model")} if reads_model else frozenset()
     requests = [attributes, *(attributes | {"model": model} for model in models)]
 
     checks = []
     if obstacle.missing_meters.intersection(handle.meters):
-        checks += [_needs_meters(client, api, request, obstacle.missing_meters) for request in requests]
-    if obstacle.replaces_model and "model" in handle.attributes:
+        checks.append(_needs_meters(client, api, requests, obstacle))
+    if obstacle.replaces_model and reads_model:
         checks.append(_needs_model(client, api, requests))
 
     results = await asyncio.gather(*checks, return_exceptions=True)
@@ -108,6 +115,11 @@ async def resolve_silent_limits(
 
     Such a limit may reveal its meter on a request that has another quota or cost.
     """
+    if found.unlimited or found.unresponsive:
+        counting_requests = await _request_limits(client, api, attributes)
+        found.unlimited -= counting_requests
+        found.unresponsive -= counting_requests
+
     for variation in (UNUSED_CALLER, GENERIC_CALL):
         if not found.unlimited and not found.unresponsive:
             return
@@ -124,14 +136,46 @@ async def resolve_silent_limits(
         found.unresponsive -= other.reads_known | other.reads_missing
 
 
-async def _needs_meters(client: AsyncClient, api: str, attributes: Attributes, missing: Collection[str]) -> bool:
-    found = await probe(client, api, attributes, missing)
-    if found.reads_missing:
+async def _request_limits(client: AsyncClient, api: str, attributes: Attributes) -> set[str]:
+    """Returns the caller's own enforced limits on `requests`, the only meter that cannot be a weighted sum."""
+    try:
+        usage = await client.usage(api, attributes)
+    except Refused as refused:
+        if refused.code not in (Code.UNSUPPORTED_OP, Code.BAD_ATTRIBUTE):
+            raise
+        return set()
+    return _names([limit["name"] for limit in usage["limits"] if limit["meter"] == "requests"])
+
+
+async def _needs_meters(client: AsyncClient, api: str, requests: list[Attributes], obstacle: Obstacle) -> bool:
+    """Assumes that a limit with an unknown meter needs the usage: a refusal is visible, and a free call is not."""
+    missing = obstacle.missing_meters
+    results = await asyncio.gather(*(probe(client, api, each, missing) for each in requests), return_exceptions=True)
+    if any(isinstance(result, Probe) and result.reads_missing for result in results):
         return True
 
-    # A limit with an unknown meter is assumed to need the usage, because a refusal is visible and a free call is not.
-    await resolve_silent_limits(client, api, attributes, missing, found)
-    return bool(found.unlimited or found.unresponsive)
+    harmless: set[str] = set()
+    for request, found in zip(requests, results):
+        if isinstance(found, BaseException):
+            raise found
+        harmless |= found.reads_known
+        await resolve_silent_limits(client, api, request, missing, found)
+        if found.unlimited:
+            raise Unmeterable(
+                obstacle.kind,
+                f"cannot determine the meter of the unlimited quota in {_quoted(found.unlimited)}; "
+                "if it counts only requests, give it a large finite quota",
+            )
+        if found.unresponsive:
+            raise Unmeterable(obstacle.kind, f"cannot rule out that {_quoted(found.unresponsive)} needs their usage")
+
+    # A limit that no probe has met may apply to a model that is not among the candidates.
+    handle = client._handles[api]
+    if obstacle.any_model and "model" in handle.deciding_attributes:
+        unknown = handle.enforced_limits - harmless
+        if unknown and (unknown := unknown - await _request_limits(client, api, requests[0])):
+            raise Unmeterable(obstacle.kind, f"this call may use any model, so {_quoted(unknown)} may need its usage")
+    return False
 
 
 async def _needs_model(client: AsyncClient, api: str, requests: list[Attributes]) -> bool:
@@ -160,6 +204,10 @@ def _require_decisions(answers: list[Answer]) -> None:
 def _reacting(baseline: Answer, answer: Answer) -> set[str]:
     denying = {name for name, limit in answer.limits.items() if not limit.allowed}
     return _names(denying | (baseline.limits.keys() ^ answer.limits.keys()))
+
+
+def _quoted(limits: Collection[str]) -> str:
+    return " or ".join(f"`{limit}`" for limit in sorted(limits))
 
 
 def _names(windows: Collection[str]) -> set[str]:
