@@ -6,6 +6,7 @@ mod built_in;
 mod format_4;
 mod format_5;
 mod format_6;
+mod format_7;
 mod history;
 mod record;
 mod scenario;
@@ -35,11 +36,16 @@ const SECOND: &str = "406ee3e";
 const THIRD: &str = "4a8c29b";
 const FOURTH: &str = "7aae892";
 const FIFTH: &str = "18acff6";
+const SIXTH: &str = "c0dd18d";
 const RESP: [&str; 2] = ["--resp", "127.0.0.1:0"];
 
+/// The file in which a node of format 7 reserves disk space for its deferred writes, and its size.
+const DEBTS_RESERVE: &str = "debts-reserve";
+const DEBTS_RESERVE_BYTES: u64 = 256 << 10;
+
 /// Each release, and its data format.
-pub(crate) const RELEASES: [(&str, u8); 5] =
-    [(FIRST, 2), (SECOND, 3), (THIRD, 4), (FOURTH, 5), (FIFTH, 6)];
+pub(crate) const RELEASES: [(&str, u8); 6] =
+    [(FIRST, 2), (SECOND, 3), (THIRD, 4), (FOURTH, 5), (FIFTH, 6), (SIXTH, 7)];
 
 /// The binary of the release that has this data format. `TOLLKEEPER_TEST_FORMAT_3` is the path of that
 /// of format 3, and so on. Without the variable, this prints that the test is skipped.
@@ -105,9 +111,17 @@ impl Stored {
         }
         if self.has_credits {
             format_6::assert_rounds(daemon, "values credits", &self.given[place]);
+            let totals = match self.format {
+                6 => "values credits, in format 6 only",
+                _ => "values credits, from format 7 on",
+            };
+            format_6::assert_rounds(daemon, totals, &self.given[place]);
         }
         if self.format > 5 {
             format_6::assert_rounds(daemon, "values", &self.given[place]);
+        }
+        if self.format > 6 {
+            format_7::assert_values(daemon, &self.given[place]);
         }
         if self.given[place]["before_skip"].is_object() {
             match self.format {
@@ -130,6 +144,9 @@ impl Stored {
         }
         if self.format > 5 {
             format_6::assert_rounds(daemon, "end", &self.given[place]);
+        }
+        if self.format > 6 {
+            format_7::assert_ends(daemon, &self.given[place]);
         }
     }
 
@@ -160,6 +177,9 @@ impl Stored {
         }
         if self.format > 5 {
             format_6::run_once(binary(), &daemon, "values late");
+        }
+        if self.format > 6 {
+            format_7::run(binary(), &daemon, "values late");
         }
         daemon
     }
@@ -193,13 +213,17 @@ impl Stored {
             let given = &self.given["cluster"];
             assert_eq!(members(&fleet), given["members"]);
             format_5::assert_rounds(fleet.node(2), "values of the directory", given);
-            match self.format > 5 && given["had_outage"] == true {
+            // Only format 6 records a gap for a node that is replaced after a graceful shutdown.
+            match self.format == 6 && given["had_outage"] == true {
                 true => format_6::run_once(binary(), fleet.node(2), "values after the outage"),
                 false => format_5::assert_once(fleet.node(2), "values of the cluster"),
             }
         }
         if self.format > 5 {
             format_6::assert_debt_is_paid(&fleet);
+        }
+        if self.format > 6 {
+            format_7::assert_deferred_writes(&fleet);
         }
         self.assert_ends(fleet.node(1), "cluster");
         let leader = fleet.leader();
@@ -212,20 +236,28 @@ impl Stored {
     }
 }
 
-/// Copies a folder. Fixtures leave out the zeros at the end of a segment, and this adds them again.
+/// Copies a directory. Fixtures omit the trailing zeros of preallocated files, and this restores them.
 fn copy(from: &Path, to: &Path) {
     for (name, bytes) in files(from) {
         let path = to.join(&name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, &bytes).unwrap();
-        if name.extension().is_some_and(|ending| ending == "log") {
-            let length = u64::from_le_bytes(bytes[48..56].try_into().unwrap());
-            fs::File::options().write(true).open(path).unwrap().set_len(length).unwrap();
-        }
+        let length = if is_segment(&name) {
+            u64::from_le_bytes(bytes[48..56].try_into().unwrap())
+        } else if name.ends_with(DEBTS_RESERVE) {
+            DEBTS_RESERVE_BYTES
+        } else {
+            continue;
+        };
+        fs::File::options().write(true).open(path).unwrap().set_len(length).unwrap();
     }
 }
 
-/// All files below a folder but locks, in order, and segments without the zeros at their end.
+fn is_segment(path: &Path) -> bool {
+    path.extension().is_some_and(|ending| ending == "log")
+}
+
+/// Reads all files below a directory except locks, in order. Preallocated files lose their trailing zeros.
 fn files(top: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let (mut paths, mut files) = (vec![top.to_owned()], Vec::new());
     while let Some(path) = paths.pop() {
@@ -233,9 +265,9 @@ fn files(top: &Path) -> Vec<(PathBuf, Vec<u8>)> {
             paths.extend(fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
         } else if !path.ends_with("lock") {
             let mut bytes = fs::read(&path).unwrap();
-            if path.extension().is_some_and(|ending| ending == "log") {
-                let pages = bytes.chunks(512).rposition(|page| page != [0; 512]).unwrap();
-                bytes.truncate(512 * (pages + 1));
+            if is_segment(&path) || path.ends_with(DEBTS_RESERVE) {
+                let last_page = bytes.chunks(512).rposition(|page| page != [0; 512]);
+                bytes.truncate(last_page.map_or(0, |page| 512 * (page + 1)));
             }
             files.push((path.strip_prefix(top).unwrap().to_owned(), bytes));
         }
@@ -316,6 +348,8 @@ fn backups_and_snapshots_of_each_release_are_restored() {
         (FOURTH, "cluster.backup", "cluster"),
         (FIFTH, "single.backup", "single"),
         (FIFTH, "cluster.backup", "cluster"),
+        (SIXTH, "single.backup", "single"),
+        (SIXTH, "cluster.backup", "cluster"),
     ];
     for (release, file, place) in files {
         let stored = Stored::of(release, "restore");
@@ -327,7 +361,7 @@ fn backups_and_snapshots_of_each_release_are_restored() {
 
 #[test]
 fn the_notices_that_a_release_could_not_deliver_are_delivered() {
-    for release in [THIRD, FOURTH, FIFTH] {
+    for release in [THIRD, FOURTH, FIFTH, SIXTH] {
         let stored = Stored::of(release, "notices");
         let mut serve = stored.serve_command("single");
         let receiver = add_webhook(&mut serve, &stored.directory);

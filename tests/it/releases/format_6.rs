@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use tollkeeper_testkit::{Daemon, Fleet, binary};
 
-use super::scenario::ROUNDS;
+use super::scenario::{ROUNDS, Release};
 use super::steps::Steps;
 
 /// What comes before the policy of format 5.
@@ -15,19 +15,14 @@ pub(super) const POLICY: &str = include_str!("../../fixtures/releases/policy-6.t
 /// The units that a node owes the log when it stops.
 const OWED: u64 = 13;
 
-/// Stores a round with the program `client`, and returns the ids that the server gave out.
-pub(super) fn store_round(client: &str, daemon: &Daemon, round: &str) -> Value {
-    let steps = Steps { format: 6, client, daemon, round };
+/// Stores a round, and returns the ids that the server gave out.
+pub(super) fn store_round(release: &Release, daemon: &Daemon, round: &str) -> Value {
+    let steps = Steps { format: 6, client: &release.binary, daemon, round };
     let mut given = json!({});
-    if stores_credits(client) {
+    if release.stores_credits() {
         given = steps.run("store credits", &given);
     }
     steps.run("store", &given)
-}
-
-/// Whether a program stores grants, and reservations on split chains, in format 6.
-pub(super) fn stores_credits(program: &str) -> bool {
-    program != binary()
 }
 
 /// Runs the steps below a heading that belongs to no round.
@@ -42,8 +37,9 @@ pub(super) fn assert_rounds(daemon: &Daemon, heading: &str, given: &Value) {
     }
 }
 
-/// Kills two nodes. The first one then admits a request by itself, and stops with its file `debts`.
-pub(super) fn stop_in_debt(fleet: &mut Fleet) {
+/// Kills two nodes. The first node then admits a request locally, serves `more_requests`, and stops with
+/// its file `debts`.
+pub(super) fn stop_in_debt(fleet: &mut Fleet, more_requests: impl FnOnce(&Daemon)) {
     fleet.kill(1);
     fleet.kill(2);
     fleet.until("the node knows that it is alone", |fleet| {
@@ -53,6 +49,7 @@ pub(super) fn stop_in_debt(fleet: &mut Fleet) {
     let check = ["check", "sold", "/local", "account=owed", "--cost", &OWED.to_string(), "--json"];
     let answer = fleet.node(0).ask(&check).json().remove(0);
     assert!(answer["decision"] == "allow" && answer["error"].is_object(), "{answer}");
+    more_requests(fleet.node(0));
     fleet.stop(0);
     assert!(Path::new(&fleet.data(0)).join("debts").exists());
 }

@@ -27,11 +27,17 @@ pub(super) fn await_holders(fleet: &Fleet) {
 /// Gives the cluster a removed node, a repaired clock, a lead, a checksum, and holders that leave, are
 /// dismissed, fall silent and end. Returns the number of write-offs. The clocks are `ahead` by so many
 /// seconds.
-pub(super) fn live_through(fleet: &mut Fleet, ahead: i64) -> u64 {
+pub(super) fn live_through(fleet: &mut Fleet, format: u8, ahead: i64) -> u64 {
     fleet.join(3);
     fleet.await_ready();
-    fleet.stop(3);
-    fleet.at_leader(&["cluster", "remove", "4"]).ok();
+    if format > 6 {
+        // The log records that a running node is asked to leave, and that it has left.
+        fleet.at_leader(&["cluster", "remove", "4"]).ok();
+        fleet.kill(3);
+    } else {
+        fleet.stop(3);
+        fleet.at_leader(&["cluster", "remove", "4"]).ok();
+    }
 
     set_clocks_back(fleet, ahead - 100);
     fleet.at_leader(&["cluster", "clock", "--repair"]).ok();

@@ -2,7 +2,7 @@
 //! [`super::RELEASES`], name its binary by its data format, and run:
 //!
 //! ```sh
-//! TOLLKEEPER_TEST_FORMAT_6=BINARY TOLLKEEPER_TEST_RECORD=COMMIT cargo test --test it releases::record::what_a_release -- --ignored
+//! TOLLKEEPER_TEST_FORMAT_7=BINARY TOLLKEEPER_TEST_RECORD=COMMIT cargo test --test it releases::record::what_a_release -- --ignored
 //! ```
 //!
 //! Fixtures are recorded with a clock that is decades ahead. No time passes for a server whose clock
@@ -18,19 +18,23 @@ use tollkeeper_testkit::{
 };
 
 use super::format_4::{self, SHARE};
-use super::scenario::{ROUNDS, Release, policy};
+use super::scenario::{ROUNDS, Release, last_policy, policy};
 use super::steps::Steps;
 use super::{
     FIXTURES, RESP, Stored, add_webhook, binary_of_format, files, fleet_of, format_of, history,
     members,
 };
-use super::{format_5, format_6};
+use super::{format_5, format_6, format_7};
 
 /// By how many seconds the clock is ahead while fixtures are recorded.
 const AHEAD: i64 = 20_000 * 86_400;
 
 /// The same before wall time skips, which it does from data format 5 on.
 const AHEAD_BEFORE_SKIP: i64 = AHEAD - 3 * 86_400;
+
+/// How long a single node is down before the skip, from data format 7 on. That is longer than an expired
+/// reservation can be settled. The downtime of a cluster does not count for that.
+const DOWNTIME_SECS: i64 = 3600;
 
 /// The units that the counter `busy` has before its load begins.
 const BUSY: u64 = 1_000_000;
@@ -39,7 +43,7 @@ const BUSY: u64 = 1_000_000;
 #[ignore = "needs the program of a release; .ci/run runs it"]
 fn what_a_release_stores_today_opens_whole() {
     let fixture = std::env::var("TOLLKEEPER_TEST_RECORD").ok();
-    for format in fixture.as_deref().map_or(vec![3, 4, 5, 6], |release| vec![format_of(release)]) {
+    for format in fixture.as_deref().map_or((3..=7).collect(), |release| vec![format_of(release)]) {
         let Some(binary) = binary_of_format(format) else { continue };
         let recording = Recording::new(Release { binary, format }, "recorded");
         let recording = Recording { is_fixture: fixture.is_some(), ..recording };
@@ -67,9 +71,15 @@ fn a_single_node_goes_back_to_format_5_with_every_kind_of_state() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_single_node_goes_back_to_format_6_with_all_but_grants_and_holds() {
     go_back(6);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_single_node_goes_back_to_format_7_with_every_kind_of_state() {
+    go_back(7);
 }
 
 /// This build stores all that it can in a release's format. The release opens the directory, and restores
@@ -80,7 +90,7 @@ fn go_back(format: u8) {
     let recording = Recording::new(release, &format!("going-back-{format}"));
     recording.finish(&json!({ "single": recording.single_node() }));
     let stored = Stored::copy(&recording.out.0, format, &format!("gone-back-{format}"));
-    let stored = Stored { server: old, has_credits: recording.has_credits(), ..stored };
+    let stored = Stored { server: old, has_credits: recording.release.stores_credits(), ..stored };
     stored.assert_ends(&stored.assert_single_node(), "single");
     stored.assert_backup("single.backup", "single");
 }
@@ -121,15 +131,6 @@ impl Recording {
         fs::remove_file(self.out.0.join("policy.toml")).unwrap();
     }
 
-    /// The policy without its last API.
-    fn last_policy(&self) -> String {
-        policy(self.release.format).split_once("[api.retired]").unwrap().0.to_owned()
-    }
-
-    fn has_credits(&self) -> bool {
-        self.release.format > 5 && format_6::stores_credits(&self.release.binary)
-    }
-
     fn has_skip(&self) -> bool {
         self.is_fixture && self.release.format > 4
     }
@@ -158,8 +159,21 @@ impl Recording {
         }
         // This receiver never answers.
         let _receiver = (release.format > 3).then(|| add_webhook(&mut serve, out));
-        let daemon = Starting::of(&mut serve).ready();
         let mut given = json!({});
+        let has_restart = self.is_fixture && release.format > 6;
+        if has_restart {
+            set_clock(self.first_ahead() - DOWNTIME_SECS);
+            let daemon = Starting::of(&mut serve).ready();
+            format_7::run(&release.binary, &daemon, "store before the restart");
+            daemon.terminate();
+            assert!(daemon.wait().0.success());
+            set_clock(self.first_ahead());
+        }
+        let daemon = Starting::of(&mut serve).ready();
+        if has_restart {
+            format_7::await_estimates(&daemon);
+            given["had_restart"] = json!(true);
+        }
         if self.has_skip() {
             given["before_skip"] = format_5::store_before_skip(&daemon);
             self.store_of_format_6(&daemon, "store before the skip");
@@ -181,9 +195,15 @@ impl Recording {
 
     fn end_single_node(&self, daemon: &Daemon, given: &mut Value) {
         let Self { release, out, .. } = self;
+        if release.format > 6 {
+            format_7::store(&release.binary, daemon, given);
+            out.write("policy.toml", &(policy(release.format) + &format_7::filler_apis()));
+            daemon.signal("HUP");
+            until("the APIs are there", || daemon.ask(&["peek", "z0", "/"]).code == 0);
+        }
         // This build would store the time without a kept limit as a gap, in format 6.
         if release.format != 5 || release.binary != binary() {
-            out.write("policy.toml", &self.last_policy());
+            out.write("policy.toml", &last_policy(release.format));
             daemon.signal("HUP");
             until("the API is gone", || daemon.ask(&["peek", "retired", "/", "user=u"]).code == 2);
         }
@@ -201,10 +221,14 @@ impl Recording {
             format_5::store_late(&release.binary, daemon);
             self.apply_policy(daemon);
         }
-        if self.has_credits() {
+        if release.stores_credits() {
             self.store_of_format_6(daemon, "store late credits");
         }
-        let low_balances = usize::from(self.has_credits());
+        if release.format > 6 {
+            format_7::run(&release.binary, daemon, "store late");
+            format_7::give_up_balances(daemon);
+        }
+        let low_balances = usize::from(release.stores_credits());
         until("the notices are saved", || {
             let notices = fs::read_to_string(out.0.join("single/notices.jsonl"));
             notices.is_ok_and(|notices| notices.lines().count() == ROUNDS.len() + low_balances)
@@ -231,7 +255,7 @@ impl Recording {
         daemon.ask(&["check", "more", "/few", "user=third"]);
         format_4::charge_fast_limits(daemon, "last", SHARE + 1);
         format_4::charge_fast_limits(daemon, "near", 252 * SHARE);
-        if self.has_credits() {
+        if self.release.stores_credits() {
             self.store_of_format_6(daemon, "store last credits");
         }
     }
@@ -267,6 +291,7 @@ impl Recording {
         let mut given = json!({});
         if self.has_skip() {
             given["before_skip"] = self.init_with_downtime(&mut fleet);
+            given["had_partition"] = json!(release.format > 6);
         } else {
             fleet.init(3);
         }
@@ -291,7 +316,10 @@ impl Recording {
         given["members"] = members(&fleet);
         match release.format {
             ..=5 => (0..3).for_each(|node| fleet.kill(node)),
-            _ => format_6::stop_in_debt(&mut fleet),
+            6 => format_6::stop_in_debt(&mut fleet, |_| {}),
+            _ => format_6::stop_in_debt(&mut fleet, |node| {
+                format_7::run(&release.binary, node, "store deferred");
+            }),
         }
         for node in 0..3 {
             keep(fleet.data(node).as_ref(), &out.0.join(format!("node-{}", node + 1)));
@@ -319,7 +347,10 @@ impl Recording {
         fleet.environment = variables;
         let before = format_5::store_before_skip(fleet.node(0));
         self.store_of_format_6(fleet.node(0), "store before the skip");
-        fleet.stop_all();
+        match self.release.format {
+            ..=6 => fleet.stop_all(),
+            _ => format_7::stop_in_doubt(&self.release.binary, fleet),
+        }
         (0..fleet.seats.len()).for_each(|node| _ = fleet.set_clock(node, AHEAD));
         fleet.restart(&[0, 1, 2]);
         fleet.await_ready();
@@ -329,9 +360,16 @@ impl Recording {
     }
 
     fn end_cluster(&self, fleet: &mut Fleet, given: &mut Value) {
-        apply(fleet.node(1), &self.last_policy());
-        let mut write_offs = if self.is_fixture { history::live_through(fleet, AHEAD) } else { 0 };
-        if self.is_fixture && self.release.format > 4 {
+        let format = self.release.format;
+        if format > 6 {
+            format_7::store(&self.release.binary, fleet.node(1), given);
+            format_7::give_up_balances(fleet.node(1));
+            apply(fleet.node(1), &(policy(format) + &format_7::filler_apis()));
+        }
+        apply(fleet.node(1), &last_policy(format));
+        let mut write_offs =
+            if self.is_fixture { history::live_through(fleet, format, AHEAD) } else { 0 };
+        if self.is_fixture && format > 4 {
             write_offs = history::live_through_outage(fleet);
             given["had_outage"] = json!(true);
         }

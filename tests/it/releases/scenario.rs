@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tollkeeper_protocol::client::{Answer, CheckArgs};
 use tollkeeper_protocol::request::RequestId;
-use tollkeeper_testkit::{Daemon, PATIENCE, command_of, connect, run};
+use tollkeeper_testkit::{Daemon, PATIENCE, binary, command_of, connect, run};
 
-use super::{format_4, format_5, format_6};
+use super::{format_4, format_5, format_6, format_7};
 
 const POLICY: &str = include_str!("../../fixtures/releases/policy.toml");
 pub(super) const ROUNDS: [&str; 2] = ["ada", "bob"];
@@ -31,14 +31,26 @@ pub(super) fn policy(format: u8) -> String {
         ..=3 => POLICY.to_owned(),
         4 => [POLICY, format_4::POLICY].concat(),
         5 => [POLICY, format_5::POLICY, format_4::POLICY, format_5::RETIRED_LIMIT].concat(),
-        _ => {
+        6 => {
             [POLICY, format_6::POLICY, format_5::POLICY, format_4::POLICY, format_5::RETIRED_LIMIT]
                 .concat()
         }
+        _ => [POLICY, format_7::POLICY, &policy(6)[POLICY.len()..]].concat(),
     }
 }
 
+/// Returns the policy without its last API.
+pub(super) fn last_policy(format: u8) -> String {
+    policy(format).split_once("[api.retired]").unwrap().0.to_owned()
+}
+
 impl Release {
+    /// Whether the binary can store grants, and reservations on split chains, in this format. This
+    /// build needs format 7 for them.
+    pub(super) fn stores_credits(&self) -> bool {
+        self.format > 6 || (self.format == 6 && self.binary != binary())
+    }
+
     /// Runs a command that uses the binary protocol, and returns its last answer.
     pub(super) fn ask(&self, daemon: &Daemon, arguments: &[&str]) -> Value {
         let server = ["--json", "--server", &daemon.address.to_string()];
@@ -98,7 +110,7 @@ impl Release {
             given["paid"] = format_5::store_round(&self.binary, daemon, round, session);
         }
         if self.format > 5 {
-            given["sold"] = format_6::store_round(&self.binary, daemon, round);
+            given["sold"] = format_6::store_round(self, daemon, round);
         }
         given
     }
