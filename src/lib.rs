@@ -30,6 +30,7 @@ pub mod fuzzing {
     pub use crate::engine::table::tests::fuzz::engine;
     pub use crate::frontends::fuzzing::*;
     pub use crate::import::fuzzing::*;
+    pub use crate::node::fuzzing::*;
     pub use crate::policy::fuzz::{policy, texts};
     pub use crate::policy::fuzz_carried as carried;
     pub use crate::redis::fuzzing::*;

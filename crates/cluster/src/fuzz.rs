@@ -10,7 +10,9 @@ use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
 
 use crate::batcher::forwarded_groups;
+use crate::formats::change::Change;
 use crate::formats::entry::{Action, EntryData, decode_group, encode_group, refusal_at};
+use crate::formats::versions::rules_of_change;
 use crate::formats::wire::{self, FrameKind};
 
 /// Groups with more charges are decoded, but not performed.
@@ -97,9 +99,27 @@ fn data(bytes: Bytes) {
     let Ok(data) = EntryData::decode(bytes) else { return };
     let again = EntryData::decode(data.encode()).expect("what was written reads");
     assert_eq!(format!("{again:?}"), format!("{data:?}"));
-    if let Action::Groups(groups) = data.action {
-        groups.into_iter().for_each(|proposed| group(proposed.body, &proposed.refused));
+    match data.action {
+        Action::Groups(groups) => {
+            groups.into_iter().for_each(|proposed| group(proposed.body, &proposed.refused));
+        }
+        Action::Change { change: bytes, .. } => change(&bytes),
+        _ => {}
     }
+}
+
+/// Checks that the change in a log entry round-trips. The target `changes` applies operator
+/// changes, and the target `policy` compiles policies.
+fn change(bytes: &[u8]) {
+    let rules = rules_of_change(bytes);
+    let Ok(change) = Change::decode(bytes) else { return };
+    let encoded = match &change {
+        Change::Policy(policy) => policy.encode(),
+        Change::Operator(operator) => Change::encode_operator(operator),
+    };
+    let again = Change::decode(&encoded).expect("an encoded change decodes");
+    assert_eq!(format!("{again:?}"), format!("{change:?}"));
+    assert_eq!(rules_of_change(&encoded), rules);
 }
 
 fn group(bytes: Bytes, refused: &[(u32, Refusal)]) {
@@ -123,4 +143,51 @@ fn group(bytes: Bytes, refused: &[(u32, Refusal)]) {
     state.apply_group(&found, now, refusal, Some(&mut outcomes), &mut Details::default());
     assert_eq!(outcomes.list.len(), found.commands.len());
     state.hash(now);
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use tollkeeper_disk::{DecodeChangeError, decode_change, encode_change};
+    use tollkeeper_engine::fuzzing::{corpus, missing_order_tags};
+    use tollkeeper_policy::OperatorChange;
+    use tollkeeper_policy::maxima::LANGUAGE_MAX;
+
+    use super::*;
+
+    /// Returns the change in an input that [`peers`] passes directly to [`data`].
+    fn logged_change(input: &[u8]) -> Option<Bytes> {
+        let (_, entry) = input.split_first().filter(|(kind, _)| matches!(*kind & 7, 4 | 5))?;
+        match EntryData::decode(Bytes::copy_from_slice(entry)).ok()?.action {
+            Action::Change { change, .. } => Some(change),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn the_corpus_has_every_change_and_order_in_a_log_entry() {
+        let is_known =
+            |kind: &u16| decode_change(&kind.to_le_bytes()) != Err(DecodeChangeError::UnknownKind);
+        let mut kinds: BTreeSet<u16> = (0..=u16::MAX).filter(is_known).collect();
+        let mut languages: BTreeSet<u8> = (1..=LANGUAGE_MAX).collect();
+        let mut orders = Vec::new();
+        for bytes in corpus("peers").iter().filter_map(|(_, input)| logged_change(input)) {
+            match Change::decode(&bytes) {
+                Ok(Change::Policy(policy)) => _ = languages.remove(&policy.language),
+                Ok(Change::Operator(change)) => {
+                    let encoded = encode_change(&change);
+                    kinds.remove(&u16::from_le_bytes(*encoded.first_chunk().unwrap()));
+                    if let OperatorChange::Credits(credits) = change {
+                        orders.extend(credits.orders);
+                    }
+                }
+                Err(_) => {}
+            }
+        }
+        let tags = missing_order_tags(&orders);
+        assert!(kinds.is_empty(), "fuzz/corpus/peers needs seeds for the kinds {kinds:?}");
+        assert!(tags.is_empty(), "fuzz/corpus/peers needs seeds for the orders {tags:?}");
+        assert!(languages.is_empty(), "fuzz/corpus/peers needs seeds for languages {languages:?}");
+    }
 }

@@ -2,24 +2,33 @@
 //! that can be used. Most inputs get correct checksums first, so that the fuzzer also tests the
 //! code after the checksums.
 
-use tollkeeper_engine::charge::Amend;
+use tollkeeper_engine::charge::{Amend, Charge, LimitId};
+use tollkeeper_engine::credits::{Balance, NewGrant, Order};
 use tollkeeper_engine::group::{Command, Details, Operands};
-use tollkeeper_engine::key::Seed;
-use tollkeeper_engine::session::RequestId;
-use tollkeeper_engine::state::State;
+use tollkeeper_engine::key::{Key, Seed};
+use tollkeeper_engine::reservation::{Reservation, ReservationId, Step};
+use tollkeeper_engine::session::{RequestId, SavedSession};
+use tollkeeper_engine::state::{Contents, State};
 use tollkeeper_engine::table::{Stamp, SweepCursor, Table};
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
-use tollkeeper_policy::{EXAMPLES, OperatorChange, OverrideIndex, Policy};
+use tollkeeper_engine::totals::{KeptLimit, SavedTotals, seconds_of, time_of};
+use tollkeeper_policy::{CreditOrders, EXAMPLES, OperatorChange, OverrideIndex, Policy};
 
 use crc32c::{crc32c, crc32c_append};
 
 use super::change_codec::{decode_change, encode_change};
 use super::change_file::VerifiedChanges;
-use super::encoding::u32_at;
+use super::encoding::{put_u64s, u32_at};
 use super::layout::{HEADER_BYTES, SECTION_HEADER_BYTES, SectionKind};
 use super::snapshot::VerifiedSnapshot;
 
 const SEED: Seed = Seed::new([3; 16]);
+
+/// The maximum number of sessions, reservations and balances that are used after a load.
+const USED_RECORDS_MAX: usize = 4;
+
+/// Seconds after which ended and used-up grants are forgotten.
+const GRANT_RETENTION_SECS: u64 = 801 * 86_400;
 
 fn time(secs: u64) -> Now {
     let utc = UtcTime::from_nanos((1_714_752_900 + secs) * SECOND);
@@ -30,26 +39,89 @@ pub(super) fn put(bytes: &mut [u8], at: usize, value: u32) {
     bytes[at..at + 4].copy_from_slice(&value.to_le_bytes());
 }
 
-/// Loads a snapshot into a table, and uses the table and the sessions.
+/// Loads a snapshot, and uses its counters, sessions, reservations, balances and totals.
 ///
 /// The input is a byte of flags, and then the file. Flag 1 keeps the checksums of the input. Flag 2
-/// keeps its section numbers and totals.
+/// keeps its section numbers and totals. Flag 8 recomputes the lengths of its sections.
 pub(crate) fn snapshot(input: &[u8]) {
-    let Some((&flags, file)) = input.split_first() else { return };
+    let Some(verified) = verify_snapshot(input) else { return };
+    let Some((state, contents)) = load_snapshot(&verified) else { return };
+    let saved = &contents.saved;
+    let sessions: Vec<_> = saved.sessions.iter().take(USED_RECORDS_MAX).cloned().collect();
+    let reservations = saved.reservations.clone();
+    let credits = saved.credits.clone();
+    let totals = saved.totals.clone();
+    state.restore(contents);
+
+    let now = time(7);
+    use_totals(&state, &totals, now);
+    use_sessions(&state, &sessions, now);
+    for (index, reservation) in reservations.iter().take(USED_RECORDS_MAX).enumerate() {
+        use_reservation(&state, &reservation, index, now);
+    }
+    for (key, balance) in credits.iter().take(USED_RECORDS_MAX) {
+        state.statement(balance.series, key, now);
+        for order in follow_up_orders(key, balance) {
+            let _ = state.credits().perform(&order, seconds_of(now.calendar()));
+        }
+    }
+
+    state.expire(&mut Stamp::at(now));
+    state.hash(now);
+    state.sweep(&mut SweepCursor::default(), || now);
+    state.capture(|| ());
+    for later in [time(86_400), time(GRANT_RETENTION_SECS)] {
+        state.expire(&mut Stamp::at(later));
+    }
+}
+
+fn verify_snapshot(input: &[u8]) -> Option<VerifiedSnapshot> {
+    let (&flags, file) = input.split_first()?;
     let mut bytes = file.to_vec();
     if flags & 1 == 0 && bytes.len() >= HEADER_BYTES {
+        if flags & 8 != 0 {
+            correct_lengths(&mut bytes);
+        }
         correct_snapshot(&mut bytes, flags & 2 == 0);
     }
-    let Ok(verified) = VerifiedSnapshot::verify(bytes.into()) else { return };
+    VerifiedSnapshot::verify(bytes.into()).ok()
+}
+
+fn load_snapshot(verified: &VerifiedSnapshot) -> Option<(State, Contents)> {
     let _ = verified.limits();
     if verified.outline().totals.counters() > 100_000 {
-        return;
+        return None;
     }
-    let (state, now) = (State::new(10_000, &SEED), time(7));
-    let loaded = verified.load(&state, |limit| Some(limit.id).filter(|id| id.0 < 100));
-    let Ok((contents, _)) = loaded else { return };
-    let sessions: Vec<_> = contents.saved.sessions.iter().take(4).cloned().collect();
-    state.restore(contents);
+    let state = State::new(10_000, &SEED);
+    let (contents, _) =
+        verified.load(&state, |limit| Some(limit.id).filter(|id| id.0 < 100)).ok()?;
+    Some((state, contents))
+}
+
+/// Assigns the series to the limits 1, 2, and so on, as a policy would. Then reads the totals, and
+/// removes all cluster members but one.
+fn use_totals(state: &State, totals: &SavedTotals, now: Now) {
+    let second = seconds_of(now.calendar());
+    let kept = (1..100).zip(&totals.series).map(|(limit, (id, series))| KeptLimit {
+        limit: LimitId(limit),
+        id: *id,
+        series: series.clone(),
+        charged_since: None,
+    });
+    state.totals().keep(kept.collect(), second);
+
+    let finality = state.finality(now);
+    for (key, customer) in totals.customers() {
+        let Some(series) = totals.series.get(&customer.series) else { continue };
+        for total in &customer.totals {
+            customer.gaps(total.window, series);
+            finality.is_final(series, key, total.window);
+        }
+    }
+    state.totals().follow_members(&[1], second, now);
+}
+
+fn use_sessions(state: &State, sessions: &[SavedSession], now: Now) {
     let apply =
         |command| state.apply_at(command, Operands::default(), now, &mut Details::default());
     for session in sessions {
@@ -59,10 +131,63 @@ pub(crate) fn snapshot(input: &[u8]) {
         }
     }
     apply(Command::Open { owner: 7 });
-    state.expire(&mut Stamp::at(now));
-    state.hash(now);
-    state.sweep(&mut SweepCursor::default(), || now);
-    state.capture(|| ());
+}
+
+/// Charges and refunds the limits of a reservation. Then, depending on `index`, settles, cancels or
+/// prolongs the reservation, or lets it expire.
+fn use_reservation(state: &State, reservation: &Reservation, index: usize, now: Now) {
+    let apply = |command, operands| state.apply_at(command, operands, now, &mut Details::default());
+    let charges: Vec<Charge> =
+        reservation.charges().map(|charge| Charge { cost: 3, ..*charge }).collect();
+    let count = charges.len() as u16;
+    let operands = Operands { charges: &charges, ..Operands::default() };
+    apply(Command::Check { charges: count, id: None }, operands);
+    for amend in [Amend::AddCost, Amend::GiveBack(5)] {
+        apply(Command::Amend { charges: count, amend, id: None }, operands);
+    }
+
+    // The encoding of a reservation starts with its id.
+    let mut bytes = Vec::new();
+    reservation.write(&mut |words| put_u64s(&mut bytes, words));
+    let id = ReservationId(*bytes.first_chunk().expect("a reservation has an id"));
+    let step = match index {
+        0 => Step::Settle { id, amounts: Vec::new() },
+        1 => Step::Cancel(id),
+        2 => Step::Prolong { id, totals: Vec::new(), lease: None },
+        _ => return,
+    };
+    let operands = Operands { step: Some(&step), ..Operands::default() };
+    apply(Command::Reservation { charges: 0, id: None }, operands);
+}
+
+/// Returns orders that add a grant to a balance, and partially revoke its oldest grant.
+fn follow_up_orders(key: Key, balance: &Balance) -> Vec<Order> {
+    let series = balance.series;
+    let mut orders = vec![Order::Grant(NewGrant {
+        series,
+        key,
+        name: Box::default(),
+        id: "follow-up".into(),
+        amount: 10,
+        used: 0,
+        debt: 1,
+        expires_at: None,
+        reason: Box::default(),
+    })];
+    if let Some(grant) = balance.grants().first() {
+        orders.push(Order::RevokePart { series, id: grant.id.clone(), refunded: 2 });
+    }
+    orders
+}
+
+/// Ends each section at the next section magic, so that the fuzzer can insert and remove bytes.
+fn correct_lengths(bytes: &mut [u8]) {
+    let mut at = HEADER_BYTES;
+    while let Some(rest) = bytes.get(at + SECTION_HEADER_BYTES..) {
+        let length = rest.windows(4).position(|magic| magic == b"SECT").unwrap_or(rest.len());
+        put(bytes, at + 16, length as u32);
+        at += SECTION_HEADER_BYTES + length;
+    }
 }
 
 /// Corrects the checksums. If `with_counts`, also corrects the section numbers and the totals.
@@ -107,23 +232,61 @@ fn correct_snapshot(bytes: &mut [u8], with_counts: bool) {
 /// keeps the magic and the offsets of its records. If flags 1 and 2 are both set, a single change
 /// follows instead of a file.
 pub(crate) fn changes(input: &[u8]) {
-    let Some((&flags, rest)) = input.split_first() else { return };
-    if flags & 3 == 3 {
-        if let Ok(change) = decode_change(rest) {
-            assert_eq!(decode_change(&encode_change(&change)).as_ref(), Ok(&change));
-            apply(&change);
+    let mut credits = Vec::new();
+    for change in decode_changes(input) {
+        assert_eq!(decode_change(&encode_change(&change)).as_ref(), Ok(&change));
+        match change {
+            OperatorChange::Credits(orders) => credits.push(orders),
+            change => apply(&change),
         }
-        return;
+    }
+    if !credits.is_empty() {
+        apply_orders(&credits);
+    }
+}
+
+/// Returns the changes in an input of [`changes`], or none if the input is invalid.
+fn decode_changes(input: &[u8]) -> Vec<OperatorChange> {
+    let Some((&flags, rest)) = input.split_first() else { return Vec::new() };
+    if flags & 3 == 3 {
+        return decode_change(rest).into_iter().collect();
     }
     let mut bytes = rest.to_vec();
     if flags & 1 == 0 && bytes.len() >= 40 {
         correct_changes(&mut bytes, flags & 4 == 0);
     }
     let instance = core::array::from_fn(|at| bytes.get(16 + at).copied().unwrap_or_default());
-    if let Ok(read) = VerifiedChanges::verify(bytes.clone().into(), instance) {
-        read.last();
-        read.torn();
-        read.records().for_each(|record| apply(&record.change));
+    let Ok(read) = VerifiedChanges::verify(bytes.into(), instance) else { return Vec::new() };
+    read.last();
+    read.torn();
+    read.records().map(|record| record.change).collect()
+}
+
+/// Applies credit orders with validation, as for a log entry, and without, as for the `changes`
+/// file. In both cases, a snapshot must be able to store the resulting balances.
+fn apply_orders(changes: &[CreditOrders]) {
+    for is_replay in [false, true] {
+        let state = State::new(100, &SEED);
+        let mut now = time(0);
+        for CreditOrders { at, orders } in changes {
+            now = Now::new(now.time, time_of(*at));
+            for order in orders {
+                if is_replay {
+                    state.credits().replay(order, *at);
+                } else {
+                    let _ = state.credits().perform(order, *at);
+                }
+            }
+            state.expire(&mut Stamp::at(now));
+        }
+
+        let balances = state.credits().balances();
+        for (key, balance) in balances.iter() {
+            state.statement(balance.series, key, now);
+            let mut bytes = Vec::new();
+            balance.encode(key, &mut bytes);
+            assert!(Balance::decode(&mut &bytes[..]).is_some(), "cannot be loaded: {balance:?}");
+        }
     }
 }
 
@@ -169,4 +332,49 @@ fn apply(change: &OperatorChange) {
         }
         _ => {}
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use tollkeeper_engine::fuzzing::{corpus, missing_order_tags};
+
+    use super::*;
+    use crate::DecodeChangeError;
+
+    #[test]
+    fn the_corpus_loads_every_section_kind() {
+        let mut missing = BTreeSet::from(SectionKind::ALL);
+        // Every valid snapshot has this section, and the outline omits it.
+        missing.remove(&SectionKind::End);
+        for (_, input) in corpus("snapshot") {
+            let Some(verified) = verify_snapshot(&input) else { continue };
+            if load_snapshot(&verified).is_some() {
+                for section in verified.outline().sections.iter().filter(|one| one.records > 0) {
+                    missing.remove(&section.kind);
+                }
+            }
+        }
+        assert!(missing.is_empty(), "fuzz/corpus/snapshot needs seeds for {missing:?}");
+    }
+
+    #[test]
+    fn the_corpus_has_every_change_and_order_in_a_file() {
+        let is_known =
+            |kind: &u16| decode_change(&kind.to_le_bytes()) != Err(DecodeChangeError::UnknownKind);
+        let mut missing: BTreeSet<u16> = (0..=u16::MAX).filter(is_known).collect();
+        let mut orders = Vec::new();
+        let inputs = corpus("changes").into_iter().map(|(_, input)| input);
+        let files = inputs.filter(|input| input.first().is_some_and(|flags| flags & 3 != 3));
+        for change in files.flat_map(|file| decode_changes(&file)) {
+            missing.remove(&u16::from_le_bytes(*encode_change(&change).first_chunk().unwrap()));
+            if let OperatorChange::Credits(credits) = change {
+                orders.extend(credits.orders);
+            }
+        }
+        assert!(missing.is_empty(), "fuzz/corpus/changes needs seeds for the kinds {missing:?}");
+        let missing = missing_order_tags(&orders);
+        assert!(missing.is_empty(), "fuzz/corpus/changes needs seeds for the orders {missing:?}");
+    }
 }

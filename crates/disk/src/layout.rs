@@ -126,7 +126,7 @@ pub enum SectionKind {
 }
 
 impl SectionKind {
-    const ALL: [Self; 30] = [
+    pub(crate) const ALL: [Self; 30] = [
         Self::Limits,
         Self::Windows,
         Self::Narrow,

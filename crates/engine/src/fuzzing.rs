@@ -1,5 +1,11 @@
 //! What the fuzz targets of all crates share.
 
+use alloc::collections::BTreeSet;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use crate::credits::Order;
+
 /// Declares the fuzz targets of a crate, and a test for each that runs it on its corpus. A target
 /// takes any bytes, and panics if the code breaks one of its rules. The rules are in files called
 /// `fuzz.rs`, beside the code that they check. `fuzz/README.md` says how to run the targets.
@@ -57,20 +63,53 @@ impl Choices<'_> {
     }
 }
 
-/// Runs a target on each input in its folder of the corpus. Tests run in the folder of their crate.
+/// Returns the path and the bytes of each input in a target's corpus. Tests run in the directory of
+/// their crate.
+///
+/// # Panics
+/// If the corpus is unreadable or empty.
+pub fn corpus(name: &str) -> Vec<(String, Vec<u8>)> {
+    let folder = format!("../../fuzz/corpus/{name}");
+    let files = std::fs::read_dir(&folder).unwrap_or_else(|error| panic!("{folder}: {error}"));
+    let inputs: Vec<_> = files
+        .map(|file| file.unwrap().path())
+        .map(|path| (format!("{}", path.display()), std::fs::read(&path).unwrap()))
+        .collect();
+    assert!(!inputs.is_empty(), "{folder} is empty");
+    inputs
+}
+
+/// Runs a target on each input in its corpus.
 ///
 /// # Panics
 /// If the target panics, or has no inputs.
 pub fn replay(name: &str, target: fn(&[u8])) {
-    let folder = format!("../../fuzz/corpus/{name}");
-    let files = std::fs::read_dir(&folder).unwrap_or_else(|error| panic!("{folder}: {error}"));
-
-    let mut inputs = 0;
-    for path in files.map(|file| file.unwrap().path()) {
-        let input = std::fs::read(&path).unwrap();
+    for (path, input) in corpus(name) {
         let result = std::panic::catch_unwind(|| target(&input));
-        assert!(result.is_ok(), "{name} panicked on {}", path.display());
-        inputs += 1;
+        assert!(result.is_ok(), "{name} panicked on {path}");
     }
-    assert!(inputs > 0, "{folder} is empty");
+}
+
+/// Returns the tags that [`Order::decode`] accepts but that none of `orders` has.
+///
+/// The decoder is probed with every tag, so the result includes new tags automatically.
+pub fn missing_order_tags<'a>(orders: impl IntoIterator<Item = &'a Order>) -> BTreeSet<u8> {
+    const TAG_OFFSET: usize = 8;
+    const FIELD_BYTES: usize = 64;
+
+    let is_known = |tag: &u8| {
+        let mut bytes = [0; TAG_OFFSET + 1 + FIELD_BYTES];
+        bytes[TAG_OFFSET] = *tag;
+        let mut rest = &bytes[..];
+        // The decoder reads no field after an unknown tag.
+        Order::decode(&mut rest).is_some() || rest.len() < FIELD_BYTES
+    };
+    let mut missing: BTreeSet<u8> = (0..=u8::MAX).filter(is_known).collect();
+    assert!(!missing.is_empty(), "the probe finds no tag");
+    for order in orders {
+        let mut bytes = Vec::new();
+        order.encode(&mut bytes);
+        missing.remove(&bytes[TAG_OFFSET]);
+    }
+    missing
 }

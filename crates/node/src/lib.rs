@@ -45,6 +45,12 @@ mod sweeper;
 mod watcher;
 mod webhook;
 
+#[cfg(any(test, fuzzing))]
+mod fuzz;
+
+#[cfg(any(test, fuzzing))]
+pub mod fuzzing;
+
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;

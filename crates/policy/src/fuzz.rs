@@ -165,6 +165,7 @@ impl<'a> World<'a> {
         let (policy, text) = (self.policy, self.text);
         policy.summary();
         policy.show();
+        policy.example_requests();
         let changes = diff(policy, policy);
         assert!(changes.is_empty(), "a policy differs from itself: {changes:?}");
         for (_, limit) in policy.api_limits() {
@@ -194,7 +195,8 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Values for the slots of a handle. Some are pieces of the policy's own text.
+    /// Values for the slots of a handle. Some are pieces of the policy's own text, and some are
+    /// taken verbatim from the input, so that they can match ranges, expressions and parameters.
     fn values(&mut self, handle: &Handle) -> Vec<Option<&'a [u8]>> {
         let (text, choices) = (self.text.as_bytes(), &mut self.choices);
         let value = |name: &str| match (name, choices.u8()) {
@@ -206,6 +208,7 @@ impl<'a> World<'a> {
                 let bytes = usize::from(choices.u8() & 31);
                 Some(&text[from..text.len().min(from + bytes)])
             }
+            (_, choice @ 160..) => choices.0.split_off(..usize::from(choice - 160)),
             (_, choice) => Some(VALUES[usize::from(choice) % VALUES.len()]),
         };
         handle.slots().iter().map(|slot| &*slot.name).map(value).collect()
@@ -250,13 +253,20 @@ impl<'a> World<'a> {
         assert_valid_reply(handle, &rendered);
 
         if let Ok(explained) = handle.explain(request, &context, scratch)
-            && let Some((None, asked)) = resolve(handle, request, &context, scratch)
+            && let Some((None, mut asked)) = resolve(handle, request, &context, scratch)
         {
             let told = explained.limits.iter().filter_map(|limit| match &limit.part {
                 Applicability::Charged(charge) => Some(named_charge(handle, limit.limit, charge)),
                 _ => None,
             });
             let told: Vec<NamedCharge> = told.collect();
+            if handle.limits.has_chains() {
+                // Resolving appends fallback limits last, but an explanation is in the order of the
+                // handle's limits. Each charge includes its position in the chain.
+                asked.sort_by_key(|(name, _)| {
+                    handle.limits().iter().position(|limit| limit.qualified_name() == *name)
+                });
+            }
             assert_eq!(told, asked, "explained otherwise than resolved: {}", self.text);
         }
 
@@ -324,6 +334,13 @@ impl<'a> World<'a> {
                     let value = self.policy.identity_hash(handle.api(), name, b"t1");
                     let (api, attribute) = (handle.api().into(), name.into());
                     self.identities.put(&Identity { api, attribute, value, account });
+                }
+                for name in handle.account_attributes() {
+                    let value = choices.number(u64::MAX).to_string();
+                    if handle.check_value(name, &value).is_ok() {
+                        let record = self.policy.attribute_record(handle.api(), "a1", name, &value);
+                        self.identities.put(&record);
+                    }
                 }
             }
             1 | 2 => {
@@ -505,7 +522,9 @@ fn template(text: &str) {
 
 #[cfg(test)]
 mod corpus {
-    use tollkeeper_engine::fuzzing::replay;
+    use tollkeeper_engine::fuzzing::{corpus, replay};
+
+    use crate::maxima::LANGUAGE_MAX;
 
     #[test]
     fn carried() {
@@ -515,6 +534,26 @@ mod corpus {
     #[test]
     fn policy() {
         replay("policy", super::policy);
+    }
+
+    /// Each `seed-language-*` input uses one feature of the language, and has a test which shows
+    /// that requests reach the feature.
+    #[test]
+    fn the_language_seeds_compile_and_pass_their_tests() {
+        let mut newest = 0;
+        for (path, input) in corpus("policy") {
+            if !path.contains("/seed-language-") {
+                continue;
+            }
+            let text = input.split(|byte| *byte == 0).next().unwrap();
+            let policy = super::compile(str::from_utf8(text).unwrap())
+                .unwrap_or_else(|errors| panic!("{path}: {errors}"));
+            let report = policy.run_tests();
+            let is_passed = report.passed() > 0 && report.failed() == 0;
+            assert!(is_passed, "{path}: {}", crate::render_report(&report));
+            newest = newest.max(policy.language());
+        }
+        assert_eq!(newest, LANGUAGE_MAX, "fuzz/corpus/policy needs seeds for the newest language");
     }
 
     #[test]
