@@ -106,6 +106,11 @@ fn sell_during_floods(daemon: &Daemon, turn_month: impl Fn()) {
     assert_eq!(ledger.buy(daemon, 0..600, 15), 0, "known customers get their next totals");
     assert!(ledger.buy(daemon, 600..2600, 15) > 0, "strangers find no memory");
 
+    // Regression: an adjustment for a new customer was refused, although its usage was served.
+    let stranger = account(9000);
+    daemon.ask(&["adjust", "shop", "GET /", &format!("account={stranger}"), "--by=3"]).ok();
+    ledger.0.insert(stranger, 3);
+
     grant(daemon, "bank", 0, 0);
     daemon.admin_command(&["override", "set", "chat.tokens", "user=u", "block"]).ok();
     daemon.wait_for_log("denies whoever gets none");

@@ -182,9 +182,13 @@ impl Headroom<'_> {
         let Some(mut memory) = totals.memory_of(charge.limit, &allowance) else {
             return Ok(Demand::default());
         };
-        // The check before a report has made no total, but its request was served.
-        let is_report = matches!(command, Command::Amend { amend: Amend::AddCost, .. });
-        let needed = if is_report || self.is_known(charge, charges) {
+        // A report or an adjustment is for a request that was already served, so it may use the
+        // capacity that is reserved for known customers.
+        let was_served = matches!(
+            command,
+            Command::Amend { amend, .. } if amend == Amend::AddCost || amend.is_adjustment()
+        );
+        let needed = if was_served || self.is_known(charge, charges) {
             TotalsHeadroom::Known
         } else {
             // Commands that were admitted, and are not applied yet, may be those of strangers too.
