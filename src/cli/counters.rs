@@ -11,7 +11,7 @@ use tollkeeper_protocol::response::SetAnswer;
 use tollkeeper_protocol::status::Code;
 use tollkeeper_protocol::trailer::Trailer;
 
-use crate::frontends::effects::{Amended, LimitChange, TotalChange};
+use crate::frontends::effects::{Amended, LimitChange, Skipped, TotalChange};
 use crate::policy::{parse_time, version_text};
 
 use super::argument_error::ArgumentError;
@@ -118,11 +118,28 @@ fn wall_nanos(text: &str) -> Result<u64, ArgumentError> {
     parse_time(text).map(|time| time.as_nanos().max(1)).ok_or(ArgumentError::Time)
 }
 
+/// Whether the server, such as one of 0.3.0, has rejected a trailer that only asks for details of
+/// the outcome.
+fn can_omit_trailer(error: &ClientError, trailer: Trailer<'_>) -> bool {
+    matches!(error, ClientError::Refused(error) if error.code == Code::UnsupportedFlag)
+        && trailer == Trailer::default()
+}
+
 impl ReportArgs {
     pub(super) fn run(self) -> ExitCode {
         block_on(async {
-            let prepared = self.request.prepare(&self.costs).await?.with_id(&self.id);
-            let done = prepared.client.report(&prepared.handle, &prepared.args, None).await?;
+            let prepared = self.request.prepare(&self.costs).await?;
+            let plain = prepared.args.clone();
+            let trailer = self.id.trailer();
+            let prepared = prepared.with_trailer(trailer);
+            let CheckSender { client, handle, args, .. } = &prepared;
+
+            let done = match client.report(handle, args, None).await {
+                Err(error) if can_omit_trailer(&error, trailer) => {
+                    client.report(handle, &plain, None).await?
+                }
+                done => done?,
+            };
             Ok(prepared.print(&done, "charged", "charge"))
         })
     }
@@ -143,10 +160,7 @@ impl Adjust {
             let limit = self.limit.index(&handle.description())?;
 
             let done = match client.adjust(handle, args, limit, self.by, None).await {
-                // 0.3.0 knows no trailer, and this one only asks what has changed.
-                Err(ClientError::Refused(error))
-                    if error.code == Code::UnsupportedFlag && trailer == Trailer::default() =>
-                {
+                Err(error) if can_omit_trailer(&error, trailer) => {
                     client.adjust(handle, &plain, limit, self.by, None).await?
                 }
                 done => done?,
@@ -216,6 +230,9 @@ impl CheckSender {
     /// counter", or "nothing to adjust".
     fn print(&self, done: &SetAnswer, past: &str, verb: &str) -> ExitCode {
         let effects = self.take_effects();
+        for Skipped { limit, message, .. } in &effects.skipped {
+            super::warn(&format!("the report has skipped `{limit}`: {message}"));
+        }
         if self.json {
             let policy_version = version_text(done.provenance.policy_version);
             return succeed(
@@ -228,6 +245,9 @@ impl CheckSender {
             0 => format!("nothing to {verb} · no limit applies"),
             counters => format!("{past} {}", text::count(counters.into(), "counter")),
         };
+        if let Some(charged) = effects.charged.as_ref().filter(|charged| !charged.is_empty()) {
+            lines += &format!(" · {}", charged.join(", "));
+        }
         if effects.repeated {
             lines += text::REPEATED;
         }

@@ -1,6 +1,7 @@
 //! Reports of answered requests: limits that count only failures, or costs that the upstream server
 //! states. Each frontend takes reports, and so does each node of a cluster.
 
+use serde_json::{Value, json};
 use tollkeeper_testkit::http::{post, send};
 use tollkeeper_testkit::{Daemon, Directory, Fleet, until};
 
@@ -219,4 +220,148 @@ fn a_proxy_gets_no_503_for_a_report_in_doubt() {
         (answer.error().0 == "UNKNOWN_OUTCOME").then_some(answer.status)
     });
     assert_eq!(status, 500);
+}
+
+/// `calls` bills by status. The other limits can use a report whatever its status is.
+const BILLING_POLICY: &str = r#"schema = 1
+[api.shop]
+log_attrs = ["account"]
+[api.shop.limit]
+calls  = { per = ["account"], calendar = "1/year", keep = "400day", charge = { status = "2*" }, split = true, otherwise = "extra" }
+extra  = { per = ["account"], calendar = "unlimited/year", keep = "400day" }
+tokens = { per = ["account"], meter = "tokens", calendar = "9000/year", keep = "400day", charge = "reported" }
+login  = { on = "/login", per = ["account"], charge = { outcome = "failed" }, sliding = "2/hour", block = "1hour" }
+"#;
+
+/// Returns an account's totals as `LIMIT UNITS GAP_CAUSE...`, sorted by limit.
+fn totals(daemon: &Daemon, account: &str) -> Vec<String> {
+    let rows = daemon.admin_command(&["history", "totals", "shop", "--json"]).ok().json();
+    let describe = |row: &Value| {
+        let gaps = row["gaps"].as_array().unwrap();
+        let mut causes: Vec<String> = gaps.iter().map(|gap| format!(" {}", gap["cause"])).collect();
+        causes.dedup();
+        format!("{} {}{}", row["limit"], row["units"], causes.concat()).replace('"', "")
+    };
+    let own = rows.iter().filter(|row| row["key"]["account"] == account);
+    let mut totals: Vec<String> = own.map(describe).collect();
+    totals.sort();
+    totals
+}
+
+fn report_as_json(daemon: &Daemon, attributes: &Value, request_id: Option<&str>) -> Value {
+    let mut body = json!({
+        "api": "shop", "method": "GET", "path": "/", "attributes": attributes,
+        "cost": { "tokens": 100 },
+    });
+    if let Some(request_id) = request_id {
+        body["request_id"] = request_id.into();
+    }
+    let response = post(daemon.serves("http"), "/v1/report", &body.to_string());
+    assert_eq!(response.status, 200, "{response:?}");
+    response.json()
+}
+
+/// Regression: one limit that needed a numeric status made the server reject the report for all
+/// limits, so tokens went unbilled in a row that was marked complete.
+#[test]
+fn a_report_without_a_numeric_status_is_applied_to_the_other_limits_at_every_frontend() {
+    let directory = Directory::new("reports-partial");
+    let policy = directory.write("policy.toml", BILLING_POLICY);
+    let daemon =
+        serve_policy(&policy, &["--http-trusted", "127.0.0.1", "--http-headers", "X-Toll-*"]);
+
+    let response =
+        report_as_json(&daemon, &json!({ "account": "json", "status": "timeout" }), None);
+    assert_eq!((&response["counters"], &response["charged"]), (&json!(1), &json!(["tokens.year"])));
+    let message = "attribute `status` has a value that is not allowed; limit `calls` needs it";
+    let skipped = json!([{ "limit": "calls.year", "attribute": "status", "message": message }]);
+    assert_eq!(response["skipped"], skipped);
+
+    let output =
+        daemon.ask(&["report", "shop", "/", "account=binary", "--cost", "tokens=100"]).ok();
+    assert_eq!(output.stdout, "charged 1 counter · tokens.year\n");
+    assert!(output.stderr.contains("skipped `calls.year`: attribute `status` is missing"));
+
+    let route = ["x-forwarded-method: GET", "x-forwarded-uri: /"];
+    let headers = [&route[..], &["x-toll-account: headers", "x-toll-cost-tokens: 100"]].concat();
+    let response = daemon.request("GET", "/v1/report/shop", &headers, "").json();
+    assert_eq!(response["charged"], json!(["tokens.year"]));
+
+    let command = "TOLL.REPORT shop GET / account redis status OK @cost.tokens 100\r\nQUIT\r\n";
+    assert_eq!(send(daemon.serves("resp"), command.as_bytes()), ":1\r\n+OK\r\n");
+
+    let route = [("method", "GET"), ("path", "/"), ("account", "envoy")];
+    let entries = [&route[..], &[("@cost.tokens", "100"), ("report", "true")]].concat();
+    assert_eq!(Client::connect(&daemon).ask("shop", &[descriptor(&entries)]).code, OK);
+
+    let response = report_as_json(&daemon, &json!({ "account": "other", "status": "200" }), None);
+    assert!(response.get("skipped").is_none(), "{response}");
+
+    let expected = ["calls.year 0 uncounted", "extra.year 0 uncounted", "tokens.year 100"];
+    for account in ["json", "binary", "headers", "redis", "envoy"] {
+        assert_eq!(totals(&daemon, account), expected, "{account}");
+    }
+    assert_eq!(totals(&daemon, "other"), ["calls.year 1", "tokens.year 100"]);
+    daemon.wait_for_log(r#""missing":"status""#);
+    until("top warns of the reports", || {
+        let trouble = post(daemon.admin, "/v1/top", "{}").json()["trouble"].to_string();
+        trouble.contains("a limit cannot count reports to `shop`")
+    });
+}
+
+/// Regression: the rejected reports never triggered a lockout that does not read the status.
+#[test]
+fn a_cluster_applies_a_report_without_a_status_once_and_locks_out() {
+    let fleet = Fleet::plan("reports-partial-cluster", BILLING_POLICY, 3)
+        .with_flags(&["--http=127.0.0.1:0"])
+        .patient()
+        .started(3);
+    for node in 0..3 {
+        let response = report_as_json(fleet.node(node), &json!({ "account": "a" }), Some("id"));
+        assert_eq!(response["charged"], json!(["tokens.year"]));
+        assert_eq!(response.get("repeated").is_some(), node > 0);
+    }
+    let expected = ["calls.year 0 uncounted", "extra.year 0 uncounted", "tokens.year 100"];
+    assert_eq!(totals(fleet.node(2), "a"), expected);
+
+    for node in 0..2 {
+        fleet.node(node).ask(&["check", "shop", "/login", "account=b"]).ok();
+        fleet.node(node).ask(&["report", "shop", "/login", "account=b", "outcome=failed"]).ok();
+    }
+    let denied = fleet.node(1).ask(&["check", "shop", "/login", "account=b"]);
+    assert!(denied.stdout.starts_with("deny login.hour"), "{}", denied.stdout);
+    fleet.assert_tables_are_equal();
+}
+
+#[test]
+fn the_gap_of_a_skipped_limit_survives_a_crash_right_after_the_response() {
+    let mut fleet = Fleet::plan("reports-partial-crash", BILLING_POLICY, 3)
+        .with_flags(&["--http=127.0.0.1:0"])
+        .started(3);
+    let leader = fleet.leader();
+    let response = report_as_json(fleet.node(leader), &json!({ "account": "a" }), Some("id"));
+    fleet.kill(leader);
+    assert_eq!(response["charged"], json!(["tokens.year"]));
+
+    let survivors = fleet.running();
+    fleet.await_ready_of(&survivors);
+    let survivor = fleet.node(survivors[0]);
+    until("the report is applied", || totals(survivor, "a").len() == 3);
+    let totals = totals(survivor, "a");
+    assert!(totals[0].starts_with("calls.year 0 uncounted"), "{totals:?}");
+    assert!(totals[2].starts_with("tokens.year 100"), "{totals:?}");
+}
+
+#[test]
+fn a_skipped_limit_whose_key_is_missing_too_gets_a_gap_for_all_customers() {
+    let directory = Directory::new("reports-partial-key");
+    let text = BILLING_POLICY
+        .replace(r#"calls  = { per = ["account"]"#, r#"calls  = { per = ["account", "user"]"#)
+        .replace(r#"extra  = { per = ["account"]"#, r#"extra  = { per = ["account", "user"]"#);
+    let daemon = serve_policy(&directory.write("policy.toml", &text), &[]);
+    report_as_json(&daemon, &json!({ "account": "a", "user": "u", "status": "200" }), None);
+    assert_eq!(totals(&daemon, "a"), ["calls.year 1", "tokens.year 100"]);
+
+    report_as_json(&daemon, &json!({ "account": "a" }), None);
+    assert_eq!(totals(&daemon, "a"), ["calls.year 1 uncounted", "tokens.year 200"]);
 }

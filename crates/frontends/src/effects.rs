@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use tollkeeper_engine::adjustment::Adjusted;
 use tollkeeper_engine::kinds::finite;
 use tollkeeper_engine::totals::{Booking, time_of};
-use tollkeeper_policy::{Handle, Limit, format_time};
+use tollkeeper_policy::{Handle, Limit, SkippedLimit, format_time};
 use tollkeeper_service::Requests;
 
 /// What a request has changed.
@@ -18,6 +18,23 @@ pub struct Effects {
     /// For an adjustment, what it has changed on each limit when it first came.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub changes: Option<Vec<LimitChange>>,
+    /// For a report that has skipped some limits, the limits that have counted the report.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub charged: Option<Vec<String>>,
+    /// The limits that could not use a report.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<Skipped>,
+}
+
+/// A limit that could not use a report.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Skipped {
+    /// The limit, with its window.
+    pub limit: String,
+    /// The attribute that is missing or invalid.
+    pub attribute: String,
+    /// A human-readable description of the problem.
+    pub message: String,
 }
 
 /// The answer to a report or an adjustment.
@@ -61,13 +78,28 @@ pub struct TotalChange {
 impl Effects {
     /// The effects of the request with this index, which must have its outcome.
     pub(crate) fn of(requests: &Requests, handle: &Handle, index: usize) -> Self {
-        let changes = requests.item(index).changes(handle);
+        let item = requests.item(index);
+        let changes = item.changes(handle);
+        let skipped = item.skipped_limits();
         Self {
-            repeated: requests.item(index).is_repeated(),
+            repeated: item.is_repeated(),
             changes: changes.map(|changes| {
                 changes.into_iter().map(|(limit, change)| limit_change(limit, change)).collect()
             }),
+            charged: (!skipped.is_empty())
+                .then(|| item.charged_limits(handle).map(Limit::qualified_name).collect()),
+            skipped: skipped.iter().filter_map(|limit| Skipped::new(handle, *limit)).collect(),
         }
+    }
+}
+
+impl Skipped {
+    fn new(handle: &Handle, skipped: SkippedLimit) -> Option<Self> {
+        Some(Self {
+            limit: handle.limits().get(usize::from(skipped.limit))?.qualified_name(),
+            attribute: handle.slots().get(usize::from(skipped.slot))?.name.to_string(),
+            message: skipped.error().describe(handle).to_string(),
+        })
     }
 }
 

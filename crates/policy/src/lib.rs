@@ -119,6 +119,7 @@ pub use runtime::name::{KeptSize, NAME_VALUE_BYTES_MAX, name_attributes, name_ha
 pub use runtime::overrides::{Override, Overrides};
 pub use runtime::pricing::Pricing;
 pub use runtime::render::{Rendered, Requester};
+pub use runtime::report::{ResolvedReport, SkippedLimit};
 pub use runtime::request::{Request, ValueProblem};
 pub use runtime::reserve::{Price, follow_up_amounts};
 pub use runtime::resolve::RequestPart;

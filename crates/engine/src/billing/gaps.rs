@@ -106,6 +106,14 @@ impl Totals {
             || self.has_series_that_ended_since(span.from)
     }
 
+    /// Appends the note for a gap in a form that all members can read, unless no total could have
+    /// that gap.
+    pub fn encode_gap(&self, concerned: Concerned, gap: Gap, notes: &mut Vec<u8>) {
+        if self.may_record_gap(concerned, gap.span) {
+            self.note_that_all_know(concerned, gap).encode(notes);
+        }
+    }
+
     /// Whether one customer's total has this gap already.
     pub fn has_gap(&self, concerned: Concerned, gap: Gap) -> bool {
         let Some((key, window)) = concerned.total else { return false };

@@ -179,11 +179,7 @@ impl Unreported {
         while notes.len() < NOTES_BYTES_MAX
             && let Some(((concerned, cause), span)) = self.gaps.pop_first()
         {
-            if !totals.may_record_gap(concerned, span) {
-                continue;
-            }
-
-            totals.note_that_all_know(concerned, Gap { cause, span }).encode(notes);
+            totals.encode_gap(concerned, Gap { cause, span }, notes);
         }
     }
 

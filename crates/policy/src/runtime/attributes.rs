@@ -31,9 +31,20 @@ impl Handle {
         facts: &Facts<'_>,
         context: &Context<'_>,
     ) -> Result<(), ResolveError> {
+        self.check_unclear_except(named, facts, context, &|_| false)
+    }
+
+    /// Like [`Handle::check_unclear`], but ignores the limits for which `is_ignored` returns true.
+    pub(super) fn check_unclear_except(
+        &self,
+        named: Option<&[u16]>,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+        is_ignored: &dyn Fn(&Limit) -> bool,
+    ) -> Result<(), ResolveError> {
         if let Some(slot) = self.slots.malformed_number(facts) {
             let request = PartlyKnown { handle: self, facts, unknown: Unknown::Values(0) };
-            if let Some(reader) = request.matters_to(named, context) {
+            if let Some(reader) = request.matters_to(named, context, is_ignored) {
                 return Err(reader.refusal(slot, ValueProblem::Invalid));
             }
         }
@@ -43,11 +54,26 @@ impl Handle {
         for BadSlot { slot, found } in self.slots.unclear_slots(facts) {
             slots |= 1 << slot;
             let request = PartlyKnown { handle: self, facts, unknown: Unknown::Values(slots) };
-            if let Some(reader) = request.matters_to(named, context) {
+            if let Some(reader) = request.matters_to(named, context, is_ignored) {
                 return Err(reader.refusal(slot, found));
             }
         }
         Ok(())
+    }
+
+    /// Returns the request's malformed number, if one of the limit's ranges depends on that number.
+    /// `is_named` means that the limit applies regardless of its scope.
+    pub(super) fn malformed_number_for(
+        &self,
+        limit: &Limit,
+        is_named: bool,
+        facts: &Facts<'_>,
+    ) -> Option<BadSlot> {
+        let slot = self.slots.malformed_number(facts)?;
+        let request = PartlyKnown { handle: self, facts, unknown: Unknown::Values(0) };
+        let applies = if is_named { Truth::Yes } else { request.applies(limit) };
+        let found = ValueProblem::Invalid;
+        request.affects(limit, applies).then_some(BadSlot { slot, found })
     }
 
     /// Whether the policy reads the attribute in a slot as a number.
@@ -155,7 +181,12 @@ impl Reader {
 
 impl PartlyKnown<'_> {
     /// The first rule or limit to which the unclear values matter.
-    fn matters_to(&self, named: Option<&[u16]>, context: &Context<'_>) -> Option<Reader> {
+    fn matters_to(
+        &self,
+        named: Option<&[u16]>,
+        context: &Context<'_>,
+        is_ignored: &dyn Fn(&Limit) -> bool,
+    ) -> Option<Reader> {
         for RuleScope { when, unless } in &self.handle.rules.scopes {
             match self.matches_unless(when.as_ref(), unless) {
                 Truth::Yes => return None,
@@ -169,20 +200,24 @@ impl PartlyKnown<'_> {
                 Some(named) => Truth::from(named.contains(&index)),
                 None => self.applies(limit),
             };
-            let depends_on_them = match applies {
-                Truth::Yes => self.is_read_by(limit) || self.lacks_number(limit),
-                Truth::No => false,
-                Truth::Maybe => true,
-            };
-
-            if depends_on_them
-                && !self.is_surely_free(limit)
+            if self.affects(limit, applies)
                 && limit.mode_for(self.facts, context) == Mode::Enforce
+                && !is_ignored(limit)
             {
                 return Some(Reader::Limit(index));
             }
         }
         None
+    }
+
+    /// Whether the unclear values could change what the limit charges.
+    fn affects(&self, limit: &Limit, applies: Truth) -> bool {
+        let depends_on_them = match applies {
+            Truth::Yes => self.is_read_by(limit) || self.lacks_number(limit),
+            Truth::No => false,
+            Truth::Maybe => true,
+        };
+        depends_on_them && !self.is_surely_free(limit)
     }
 
     /// Whether the request is free, and no unclear value takes part in choosing its cost.

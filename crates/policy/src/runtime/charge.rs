@@ -290,34 +290,6 @@ impl Limit {
         Ok(Some(Charge { cost: self.cost(facts)?, ..charge }))
     }
 
-    /// For a report that the limit has not counted, finds a missing or malformed value that leaves
-    /// it unclear whether the call is billed: an empty status, for example. Without this error, a
-    /// gateway's mistake would make every call free. `status` is the slot of that attribute.
-    pub(super) fn bad_slot_of_report(
-        &self,
-        facts: &Facts<'_>,
-        status: Option<u16>,
-    ) -> Option<BadSlot> {
-        let bills =
-            (self.chain.is_split || self.retention.keep.is_some()) && !self.chain.is_fallback;
-        let reports = self.charging.reports.as_ref().filter(|_| bills)?;
-        if !self.is_for(facts) || self.pricing.is_free_for(facts) || reports.matches(facts) {
-            return None;
-        }
-
-        if let Some(slot) = status.filter(|slot| reports.expects_number(*slot)) {
-            return match facts.value(slot) {
-                None | Some([]) => Some(BadSlot { slot, found: ValueProblem::Missing }),
-                Some(value) if value.iter().all(u8::is_ascii_digit) => None,
-                Some(_) => Some(BadSlot { slot, found: ValueProblem::Invalid }),
-            };
-        }
-
-        let has_none = reports.attributes().all(|slot| facts.value(slot).is_none());
-        let slot = reports.attributes().next().filter(|_| has_none && self.chain.is_split)?;
-        Some(BadSlot { slot, found: ValueProblem::Missing })
-    }
-
     /// The override for a request. If a value of its key is missing, only one for all keys counts.
     #[cold]
     pub(crate) fn overridden(&self, facts: &Facts<'_>, context: &Context<'_>) -> Option<Override> {

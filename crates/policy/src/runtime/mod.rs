@@ -73,6 +73,7 @@ mod payments;
 mod plain;
 mod problems;
 pub(crate) mod render;
+pub(crate) mod report;
 pub(crate) mod reserve;
 pub(crate) mod resolve;
 mod totals;

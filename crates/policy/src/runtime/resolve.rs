@@ -14,34 +14,7 @@ use super::limit::Limit;
 use super::request::{BadSlot, Facts, METHOD_SLOT, PATH_SLOT, Request};
 use super::resolved::{Lack, ResolveError, Resolved};
 use super::route_index::Candidate;
-use super::scratch::Scratch;
-
-/// What a request is resolved for: a check, or a [report](super::limit::Charging::counts_reports).
-#[derive(Clone, Copy)]
-enum Purpose<'a> {
-    /// A check on the limits with these indexes.
-    Check(&'a [u16]),
-    /// A report on the limits with these indexes, or else on all that count it.
-    Report(Option<&'a [u16]>),
-}
-
-impl<'a> Purpose<'a> {
-    #[inline(always)]
-    fn named_limits(self) -> Option<&'a [u16]> {
-        match self {
-            Self::Check(named) => Some(named),
-            Self::Report(named) => named,
-        }
-    }
-
-    /// The indexes of the named limits, or else of all `count` limits.
-    #[inline(always)]
-    fn indexes(self, count: u16) -> impl Iterator<Item = u16> {
-        let named = self.named_limits();
-        let others = if named.is_some() { 0..0 } else { 0..count };
-        named.unwrap_or_default().iter().copied().chain(others)
-    }
-}
+use super::scratch::{RouteBuffers, Scratch};
 
 /// One request of a check that has several.
 #[derive(Clone, Copy, Debug)]
@@ -182,54 +155,28 @@ impl Handle {
         limits: &mut Vec<u16>,
     ) -> Result<Resolved, ResolveError> {
         let start = Resolved::empty(charges.len(), limits.len());
-        self.resolve_each(Purpose::Check(named), request, context, scratch, charges, limits)
-            .inspect_err(|_| start.discard(charges, limits))
-    }
-
-    /// Resolves the report of a request that was answered, on the limits that count it, or on those
-    /// of `named` that do. Rules still come first, so a request that bypasses the limits is not
-    /// counted.
-    ///
-    /// # Errors
-    /// See [`ResolveError`]. Nothing is appended then.
-    pub fn resolve_report(
-        &self,
-        named: Option<&[u16]>,
-        request: &Request<'_>,
-        context: &Context<'_>,
-        scratch: &mut Scratch,
-        charges: &mut Vec<Charge>,
-        limits: &mut Vec<u16>,
-    ) -> Result<Resolved, ResolveError> {
-        let start = Resolved::empty(charges.len(), limits.len());
-        self.resolve_each(Purpose::Report(named), request, context, scratch, charges, limits)
+        self.append_named(named, request, context, scratch, charges, limits)
             .inspect_err(|_| start.discard(charges, limits))
     }
 
     /// Resolves a request without prepared charges. After an error, the caller discards what this
     /// has appended.
-    fn resolve_each(
+    fn append_named(
         &self,
-        purpose: Purpose<'_>,
+        named: &[u16],
         request: &Request<'_>,
         context: &Context<'_>,
         scratch: &mut Scratch,
         charges: &mut Vec<Charge>,
         limits: &mut Vec<u16>,
     ) -> Result<Resolved, ResolveError> {
-        let named = purpose.named_limits();
         let charges_at = charges.len();
         let limits_at = limits.len();
 
         let Scratch { route, calendars } = scratch;
-        let is_routed = request.value(METHOD_SLOT).is_some() || request.value(PATH_SLOT).is_some();
-        let facts = if is_routed {
-            self.facts(request, context, route)?
-        } else {
-            self.subject_facts(request, context)
-        };
+        let facts = self.facts_with_optional_route(request, context, route)?;
         if self.slots.declares_attributes() {
-            self.check_unclear(named, &facts, context)?;
+            self.check_unclear(Some(named), &facts, context)?;
         }
 
         let rule = self.rules.rule_for(&facts)?;
@@ -240,20 +187,13 @@ impl Handle {
         }
 
         let mut cache = RequestCache::new(calendars);
-        for index in purpose.indexes(self.limits.len() as u16) {
+        for &index in named {
             let Some(limit) = self.limits.get(usize::from(index)) else { continue };
-            let charge = match purpose {
-                Purpose::Check(named)
-                    if limit.chain.is_fallback && self.limits.reaches(named, limit) =>
-                {
-                    continue;
-                }
-                Purpose::Check(_) => limit.checked_charge(&facts, context, &mut cache),
-                Purpose::Report(None) if !limit.scope.includes(&facts) => Ok(None),
-                Purpose::Report(_) => self.reported_charge(limit, &facts, context, &mut cache),
-            };
+            if limit.chain.is_fallback && self.limits.reaches(named, limit) {
+                continue;
+            }
 
-            match charge {
+            match limit.checked_charge(&facts, context, &mut cache) {
                 Ok(Some(charge)) => {
                     resolved.has_free |= limit.pricing.is_free(charge.effect, charge.cost);
                     charges.push(charge);
@@ -268,45 +208,33 @@ impl Handle {
         }
 
         if self.limits.has_chains() {
-            let mut own = OwnCharges { count: charges.len() - charges_at, charges, limits };
-            match purpose {
-                Purpose::Check(_) => {
-                    resolved.has_free |=
-                        self.limits.append_links(&facts, context, &mut cache, own)?;
-                }
-                Purpose::Report(_) => {
-                    self.limits.append_reported_links(&facts, context, &mut cache, &mut own)?;
-                }
-            }
+            let own = OwnCharges { count: charges.len() - charges_at, charges, limits };
+            resolved.has_free |= self.limits.append_links(&facts, context, &mut cache, own)?;
         }
 
         resolved.count = charges.len() - charges_at;
         Ok(resolved)
     }
 
-    /// Like [`Limit::reported_charge`], but a report must not be free by mistake.
-    fn reported_charge(
-        &self,
-        limit: &Limit,
-        facts: &Facts<'_>,
-        context: &Context<'_>,
-        cache: &mut RequestCache<'_>,
-    ) -> Result<Option<Charge>, ChargeError> {
-        let charge = limit.reported_charge(facts, context, cache)?;
-        if charge.is_some() || limit.charging.reports.is_none() {
-            return Ok(charge);
+    /// Computes the facts of a request that may have neither method nor path.
+    #[inline(always)]
+    pub(super) fn facts_with_optional_route<'a>(
+        &'a self,
+        request: &Request<'a>,
+        context: &Context<'a>,
+        route: &'a mut RouteBuffers,
+    ) -> Result<Facts<'a>, ResolveError> {
+        if request.value(METHOD_SLOT).is_some() || request.value(PATH_SLOT).is_some() {
+            self.facts(request, context, route)
+        } else {
+            Ok(self.subject_facts(request, context))
         }
-
-        let status = self.slot("status").map(|slot| slot as u16);
-        limit
-            .bad_slot_of_report(facts, status)
-            .map_or(Ok(None), |bad_slot| Err(ChargeError::Value(bad_slot)))
     }
 }
 
 /// Decides about a request that a limit could not make a charge for. An error denies the request.
 #[inline(always)]
-fn without_charge(
+pub(super) fn without_charge(
     limit: &Limit,
     index: u16,
     error: ChargeError,

@@ -29,6 +29,8 @@ pub struct Resolved {
     /// Whether a limit with `keep` is off for it. [`Handle::unbilled`](crate::Handle::unbilled)
     /// finds those.
     pub is_unbilled: bool,
+    /// Whether the request is a report with [skipped limits](crate::SkippedLimit).
+    pub has_skipped: bool,
 }
 
 /// An attribute that a limit needs, and that is missing or cannot be used.
@@ -54,6 +56,7 @@ impl Resolved {
             lacks: None,
             has_free: false,
             is_unbilled: false,
+            has_skipped: false,
         }
     }
 

@@ -96,6 +96,7 @@ impl Rules {
             lacks: all.lacks.or(part.lacks),
             has_free: all.has_free || part.has_free,
             is_unbilled: all.is_unbilled || part.is_unbilled,
+            has_skipped: all.has_skipped || part.has_skipped,
         })
     }
 

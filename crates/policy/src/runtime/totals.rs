@@ -9,10 +9,11 @@ use tollkeeper_engine::totals::{Concerned, Window};
 use crate::text::words::Mode;
 
 use super::accounts::IdentitySlot;
-use super::calendar::NoWindow;
+use super::calendar::{CalendarCache, NoWindow};
 use super::charge::Context;
 use super::handle::Handle;
 use super::limit::Limit;
+use super::report::SkippedLimit;
 use super::request::{Facts, Request};
 use super::resolve::RequestPart;
 use super::scratch::Scratch;
@@ -136,18 +137,58 @@ impl Handle {
             }
         }
 
+        // No later link of a chain pays while the first one is off.
+        self.totals_of_chains(&off, &facts, context, calendars)
+    }
+
+    /// Returns the totals that a report may have missed because the report skipped these limits.
+    #[cold]
+    pub fn skipped_totals(
+        &self,
+        request: &Request<'_>,
+        skipped: &[SkippedLimit],
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Vec<(&Limit, Concerned)> {
+        let Scratch { route, calendars } = scratch;
+        let routed = self.facts(request, context, route);
+        let facts = routed.unwrap_or_else(|_| self.subject_facts(request, context));
+        let indexes: Vec<u16> = skipped.iter().map(|skipped| skipped.limit).collect();
+        let mut totals = self.totals_of_chains(&indexes, &facts, context, calendars);
+
+        // Without a key, the report could belong to any customer.
+        let limits = indexes.iter().filter_map(|index| self.limits.get(usize::from(*index)));
+        let lacks_key =
+            |limit: &&Limit| !limit.scope.skip_missing && limit.keys.key_for(&facts).is_none();
+        for first in limits.filter(lacks_key) {
+            let chain = core::iter::successors(Some(first), |link| {
+                self.limits.fallback_of(link).next().map(|(_, next)| next)
+            });
+            let kept = chain.filter(|link| link.retention.keep.is_some());
+            totals.extend(kept.map(|link| (link, Concerned::all(link.id))));
+        }
+        totals
+    }
+
+    /// Returns the request's totals in the limits with these indexes, and in their fallbacks.
+    fn totals_of_chains(
+        &self,
+        first_links: &[u16],
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+        calendars: &mut CalendarCache,
+    ) -> Vec<(&Limit, Concerned)> {
         let mut unbilled = Vec::new();
         for (index, limit) in
             (0..).zip(&self.limits).filter(|(_, limit)| limit.retention.keep.is_some())
         {
-            // No later link of a chain pays while the first one is off.
-            let is_missed = off.contains(&index)
-                || (self.limits.reaches(&off, limit) && limit.scope.includes(&facts));
+            let is_missed = first_links.contains(&index)
+                || (self.limits.reaches(first_links, limit) && limit.scope.includes(facts));
             if is_missed
-                && let Some(key) = limit.keys.key_for(&facts)
+                && let Some(key) = limit.keys.key_for(facts)
                 && let Some(calendar) = &limit.capacity.calendar
             {
-                let found = calendar.at(&facts, context.calendar, calendars).ok();
+                let found = calendar.at(facts, context.calendar, calendars).ok();
                 let total = found.map(|found| {
                     (key, Window { opens_at: found.opens_at, ends_at: found.ends_at })
                 });

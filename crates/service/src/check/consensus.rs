@@ -37,6 +37,7 @@ use tollkeeper_engine::totals::{NOTES_BYTES_MAX, seconds_of};
 use crate::{Core, GroupReply, LoadedPolicy, Service};
 
 use super::corrections::Overtaken;
+use super::mode_gaps::encode_skipped_gaps;
 use super::names::{introduce, lacks_name};
 use super::problem::Problem;
 use super::relay::Relayed;
@@ -365,7 +366,9 @@ fn submit<F: FnMut() -> Now>(
             continue;
         }
         chooser.brings_name = lacks_name(requests.item(index), loaded, totals);
-        if (chooser.brings_name || !names.is_empty()) && is_too_full_for_names(&group, &names) {
+        let brings_gaps = !requests.item(index).skipped_limits().is_empty();
+        let has_notes = chooser.brings_name || brings_gaps || !names.is_empty();
+        if has_notes && is_too_full_for_names(&group, &names) {
             requests.submission.has_more = true;
             break;
         }
@@ -382,11 +385,7 @@ fn submit<F: FnMut() -> Now>(
 
         requests.items[index].stage = match way {
             Ok(Way::OwnTable) => continue,
-            Ok(Way::Memory(decision)) => {
-                requests.items[index].is_from_memory = true;
-                requests.submission.has_memory_answers = true;
-                record_decision(requests, decision, &readings)
-            }
+            Ok(Way::Memory(allow)) => record_share_decision(requests, index, allow, &readings),
             Ok(Way::TableDenial(decision)) => {
                 denied += 1;
                 record_decision(requests, decision, &readings)
@@ -395,9 +394,12 @@ fn submit<F: FnMut() -> Now>(
             Ok(Way::Log(command)) => {
                 requests.note_before(index, &pinned, stamp);
                 deadline = requests.items[index].deadline.into_iter().chain(deadline).min();
+                let item = requests.item(index);
                 if chooser.brings_name {
-                    let item = requests.item(index);
                     introduce(item, loaded, totals, stamp.now(), &mut group, &mut names);
+                }
+                if brings_gaps {
+                    encode_skipped_gaps(item, loaded, totals, stamp.now(), &mut names);
                 }
                 push_item(&service.state, requests, index, command, &mut group)
             }
@@ -442,6 +444,19 @@ fn push_item(
 #[inline(always)]
 fn is_too_full_for_names(group: &Group, names: &[u8]) -> bool {
     names.len() >= NOTES_BYTES_MAX || group.commands.len() + 3 > COMMANDS_MAX
+}
+
+/// Like [`record_decision`], for an item that this node has allowed from its quota share.
+#[inline(always)]
+fn record_share_decision(
+    requests: &mut Requests,
+    index: usize,
+    decision: Decision,
+    readings: &[Reading],
+) -> ItemStage {
+    requests.items[index].is_from_memory = true;
+    requests.submission.has_memory_answers = true;
+    record_decision(requests, decision, readings)
 }
 
 /// Stores a decision that was made without the log, and returns the new stage of its item.

@@ -190,6 +190,10 @@ impl Decider {
         }
 
         let now = item.log_position().map_or_else(|| self.service.now(), |at| at.now);
+        if let Some(skipped) = item.skipped_limits().first() {
+            self.count_lack(item, handle, &Problem::Resolve(skipped.error()), now, loaded);
+        }
+
         // The engine's report has readings only for counters, and a local one for all charges.
         let has_all = readings.len() == charges.len();
         let read = charges

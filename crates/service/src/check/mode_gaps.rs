@@ -1,8 +1,10 @@
 //! Leaves a [`Gap`] in the totals for a request that passes a limit with `keep` without a charge,
-//! because the limit is off, blocked or in shadow mode.
+//! because the limit is off, blocked or in shadow mode, or because a report has skipped the limit.
 
 use tollkeeper_engine::chain::are_linked;
 use tollkeeper_engine::charge::{Amend, Charge};
+use tollkeeper_engine::state::Totals;
+use tollkeeper_engine::time::Now;
 use tollkeeper_engine::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
 use tollkeeper_policy::{Limit, Scratch};
 
@@ -89,6 +91,44 @@ pub(super) fn note_unbilled(
     });
 }
 
+/// Appends the gaps of a report to the notes of the report's own log entry, so that no crash can
+/// keep the report and lose the gaps.
+#[cold]
+pub(super) fn encode_skipped_gaps(
+    item: ItemView<'_>,
+    loaded: &LoadedPolicy,
+    totals: &Totals,
+    now: Now,
+    notes: &mut Vec<u8>,
+) {
+    emit_skipped_gaps(item, loaded, totals, now, &mut |note| match note {
+        Note::Gap(concerned, gap) => totals.encode_gap(concerned, gap, notes),
+        name => name.encode(notes),
+    });
+}
+
+/// Emits a gap for each total that a report has skipped.
+#[cold]
+pub(super) fn emit_skipped_gaps(
+    item: ItemView<'_>,
+    loaded: &LoadedPolicy,
+    totals: &Totals,
+    now: Now,
+    emit: &mut dyn FnMut(Note<'_>),
+) {
+    let Some(handle) = item.handle(loaded) else { return };
+    item.with_request(None, |request| {
+        let namer = Namer { handle, with_request: &|_, visit| visit(request), loaded, now };
+        let context = loaded.context(now);
+        let scratch = &mut Scratch::default();
+        for (limit, total) in
+            handle.skipped_totals(request, item.skipped_limits(), &context, scratch)
+        {
+            emit_gap(totals, &namer, 0, limit, total, Cause::Uncounted, emit);
+        }
+    });
+}
+
 fn note_gap_of_mode(
     arrears: Arrears<'_>,
     namer: &Namer<'_>,
@@ -97,17 +137,30 @@ fn note_gap_of_mode(
     concerned: Concerned,
     cause: Cause,
 ) {
+    let totals = arrears.core.state.totals();
+    emit_gap(totals, namer, position, limit, concerned, cause, &mut |note| arrears.note(note));
+}
+
+/// Emits the notes for a gap around the current time, unless the total already has that gap.
+fn emit_gap(
+    totals: &Totals,
+    namer: &Namer<'_>,
+    position: usize,
+    limit: &Limit,
+    concerned: Concerned,
+    cause: Cause,
+    emit: &mut dyn FnMut(Note<'_>),
+) {
     let from = seconds_of(namer.now.calendar()) / GAP_STEP_SECS * GAP_STEP_SECS;
     let gap = Gap { cause, span: Span { from, to: from.saturating_add(GAP_STEP_SECS - 1) } };
-    let totals = arrears.core.state.totals();
     if totals.has_gap(concerned, gap) {
         return;
     }
 
-    arrears.note(Note::Gap(concerned, gap));
+    emit(Note::Gap(concerned, gap));
     if let Some((key, _)) = concerned.total
         && !totals.is_named(key, limit.keys.shown)
     {
-        namer.name(position, key, limit, &mut |name| arrears.note(name));
+        namer.name(position, key, limit, emit);
     }
 }

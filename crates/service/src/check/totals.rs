@@ -6,14 +6,18 @@ use tollkeeper_engine::chain::is_all_blocked;
 use tollkeeper_engine::charge::{Charge, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::group::Outcome;
-use tollkeeper_engine::totals::{has_capacity_everywhere, is_billed, seconds_of, units_of_check};
+use tollkeeper_engine::totals::{
+    Note, has_capacity_everywhere, is_billed, seconds_of, units_of_check,
+};
 use tollkeeper_policy::Limit;
 
 use crate::LoadedPolicy;
 
 use super::counting::Charged;
 use super::decide::Decider;
-use super::mode_gaps::{note_beyond_shadow, note_blocked_past_use, note_unbilled};
+use super::mode_gaps::{
+    emit_skipped_gaps, note_beyond_shadow, note_blocked_past_use, note_unbilled,
+};
 use super::names::{Namer, name_totals, unnamed};
 use super::request::{ItemView, WithRequest};
 
@@ -132,6 +136,13 @@ impl Decider {
                     }
                 }
                 return;
+            }
+            // In the log, the gaps of skipped limits are part of the report's entry.
+            Outcome::Amended(_)
+                if !item.skipped_limits().is_empty() && item.log_position().is_none() =>
+            {
+                let record = &mut |note: Note<'_>| service.arrears().note(note);
+                emit_skipped_gaps(item, loaded, totals, service.now(), record);
             }
             Outcome::Amended(_) => {}
             _ => return,

@@ -7,7 +7,7 @@
 use core::ops::Range;
 
 use tollkeeper_policy::maxima::SLOTS_MAX;
-use tollkeeper_policy::{Handle, Request, RequestPart, ResolveError, Resolved};
+use tollkeeper_policy::{Handle, Request, RequestPart, ResolveError, Resolved, SkippedLimit};
 
 use super::StatedRate;
 
@@ -25,6 +25,9 @@ pub(super) struct Inputs {
     pub(super) costs: Vec<u64>,
     /// Limits that callers picked, by their index in the handle.
     pub(super) picked: Vec<u16>,
+    /// The limits that reports have skipped, with the index of each report's part. A part that is
+    /// resolved again gets a new entry, so the last entry is the current one.
+    pub(super) skipped: Vec<(usize, Vec<SkippedLimit>)>,
 }
 
 /// One *part* of an item: a request of a handle. An item may check several parts together, and then
@@ -69,6 +72,7 @@ impl Inputs {
         self.values.clear();
         self.costs.clear();
         self.picked.clear();
+        self.skipped.clear();
     }
 
     /// Calls `take` with the request of a part.

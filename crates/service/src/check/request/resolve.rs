@@ -204,14 +204,19 @@ impl Requests {
         scratch: &mut Scratch,
     ) -> Result<Resolved, ResolveError> {
         let Self { inputs, charges, limits, .. } = self;
-        let Inputs { parts, text, values, costs, picked, .. } = inputs;
+        let Inputs { parts, text, values, costs, picked, skipped, .. } = inputs;
         let part = &parts[index];
         with_values(text, &values[part.values.clone()], |values| {
             let request = Request { values, costs: &costs[part.costs.clone()] };
             let context = loaded.context(calendar_time);
             match part.picked.clone().map(|range| &picked[range]) {
                 named if part.is_report => {
-                    handle.resolve_report(named, &request, &context, scratch, charges, limits)
+                    let report = handle
+                        .resolve_report(named, &request, &context, scratch, charges, limits)?;
+                    if report.resolved.has_skipped {
+                        skipped.push((index, report.skipped));
+                    }
+                    Ok(report.resolved)
                 }
                 None => handle.resolve(&request, &context, scratch, charges, limits),
                 Some(named) => {

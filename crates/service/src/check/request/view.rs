@@ -10,7 +10,9 @@ use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::state::Totals;
 use tollkeeper_engine::time::Timestamp;
 use tollkeeper_policy::maxima::SLOTS_MAX;
-use tollkeeper_policy::{AccountAndTier, Handle, Request, RequestPart, Resolved, WhenUnavailable};
+use tollkeeper_policy::{
+    AccountAndTier, Handle, Limit, Request, RequestPart, Resolved, SkippedLimit, WhenUnavailable,
+};
 
 use crate::LoadedPolicy;
 
@@ -105,6 +107,26 @@ impl<'a> ItemView<'a> {
                 self.requests.inputs.with_part(part, take);
             }
         }
+    }
+
+    /// Returns the limits that a report has skipped. Empty for other items.
+    #[inline]
+    pub fn skipped_limits(self) -> &'a [SkippedLimit] {
+        let Operation::Amend { part, .. } = self.stored().operation else { return &[] };
+        let inputs = &self.requests.inputs;
+        if !matches!(inputs.parts[part].resolved, Some(Ok(Resolved { has_skipped: true, .. }))) {
+            return &[];
+        }
+        let entry = inputs.skipped.iter().rfind(|(index, _)| *index == part);
+        entry.map_or(&[], |(_, skipped)| skipped)
+    }
+
+    /// Returns the limits that the item has a charge for. The first link represents a chain.
+    pub fn charged_limits(self, handle: &Handle) -> impl Iterator<Item = &Limit> {
+        let charges = self.operands().charges.iter();
+        let first_links =
+            charges.filter(|charge| charge.on.link().is_none_or(|link| link.rank == 0));
+        first_links.filter_map(|charge| handle.limit(charge.limit))
     }
 
     /// The engine's command for the item.
@@ -285,10 +307,10 @@ impl<'a> ItemView<'a> {
         }
     }
 
-    /// Whether the item may change totals, or leave them a gap because a limit is off.
+    /// Whether the item may change totals, or leave them a gap because a limit is off or skipped.
     #[cold]
     pub(crate) fn concerns_totals(self, totals: &Totals) -> bool {
-        let mut passes_unbilled = false;
+        let mut passes_unbilled = !self.skipped_limits().is_empty();
         self.with_unbilled_parts(&mut |_| passes_unbilled = true);
         self.is_charged()
             && (totals.keeps_any(self.operands().charges) || passes_unbilled && totals.is_in_use())

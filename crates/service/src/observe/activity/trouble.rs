@@ -157,10 +157,17 @@ fn missing_attributes(service: &Service) -> Vec<(String, u64)> {
         let is_missing = denials.missing_at(*number).is_some_and(|at| now.since(at) < RECENT);
         let is_invalid = denials.invalid_at(*number).is_some_and(|at| now.since(at) < RECENT);
 
+        // Only reports have a status, and a limit that cannot use a report denies nothing.
+        let is_status = **name == *"status";
+        let symptom = if is_status {
+            format!("a limit cannot count reports to `{api}`")
+        } else {
+            format!("requests to `{api}` are denied")
+        };
+
         if is_missing {
             let sentence = format!(
-                "requests to `{api}` are denied because they lack the attribute `{name}`: have the \
-                 gateway send it"
+                "{symptom} because they lack the attribute `{name}`: have the gateway send it"
             );
             let missing_or_invalid = service.cells().sum(|worker| worker.rule(*number));
             alarms.push((sentence, missing_or_invalid.saturating_sub(denials.invalid(*number))));
@@ -168,14 +175,15 @@ fn missing_attributes(service: &Service) -> Vec<(String, u64)> {
 
         if is_invalid {
             let tiers: Vec<_> = handle.tiers().filter(|_| **name == *"tier").collect();
-            let advice = if tiers.is_empty() {
+            let advice = if is_status {
+                "send the numeric HTTP status".to_owned()
+            } else if tiers.is_empty() {
                 "`tollkeeper explain` says what is wrong with a value".to_owned()
             } else {
                 format!("the policy has the tiers {}", tiers.join(", "))
             };
             let sentence = format!(
-                "requests to `{api}` are denied because their attribute `{name}` has an invalid \
-                 value: {advice}"
+                "{symptom} because their attribute `{name}` has an invalid value: {advice}"
             );
             alarms.push((sentence, denials.invalid(*number)));
         }
