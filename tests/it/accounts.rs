@@ -93,7 +93,7 @@ fn a_tier_is_set_while_a_node_is_down_and_reaches_a_node_that_joins() {
 
 /// Data format 3 has no tiers of accounts.
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_tier_is_only_for_one_key_until_the_last_node_is_upgraded() {
     let Some(old) = binary_of_format(3) else { return };
     let mut fleet = Fleet::plan("accounts-upgrade", POLICY, 3);

@@ -1,9 +1,13 @@
 //! Each feature that some release does not know, in both directions: a cluster refuses it while such a
 //! release is a member, and takes it afterwards even while a node is down.
 
+use tollkeeper::disk::Format;
 use tollkeeper_testkit::{Fleet, Output, binary, command, command_of, eventually, run};
 
 use crate::releases::binary_of_format;
+
+/// The latest data format of this build.
+pub(crate) const LATEST_FORMAT: u8 = Format::LATEST.number() as u8;
 
 /// What every release knows. A feature's lines are added to its API.
 const POLICY: &str = r#"schema = 1
@@ -146,6 +150,8 @@ const OF_FORMAT_7: &[Use] = &[
 const FEATURES: [(u8, &[Use]); 5] =
     [(3, OF_FORMAT_3), (4, OF_FORMAT_4), (5, OF_FORMAT_5), (6, OF_FORMAT_6), (7, OF_FORMAT_7)];
 
+const _: () = assert!(FEATURES[FEATURES.len() - 1].0 == LATEST_FORMAT, "list the new features");
+
 impl Use {
     /// Uses the feature at a node.
     fn at(self, fleet: &Fleet, node: usize) -> Output {
@@ -260,9 +266,9 @@ fn assert_third_follows(fleet: &mut Fleet) {
 #[ignore = "slow; .ci/run runs it"]
 fn one_node_down_blocks_no_feature() {
     let mut fleet = start_beside("features-down", binary());
-    await_format(&fleet, 7);
+    await_format(&fleet, LATEST_FORMAT);
     restart_without_third(&mut fleet);
-    assert_takes_up_to(&fleet, 7);
+    assert_takes_up_to(&fleet, LATEST_FORMAT);
     fleet.at_leader(&["cluster", "clock", "--repair"]).ok();
     assert_third_follows(&mut fleet);
 }
@@ -308,7 +314,7 @@ fn assert_asks_for_upgrade(fleet: &Fleet, features: &[Use]) {
 
 /// The release leads, so it must read each change as this build has written it.
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn beside_format_6_a_cluster_takes_exactly_what_that_release_knows() {
     let Some(old) = binary_of_format(6) else { return };
     let mut fleet = start_beside("features-6", &old);
@@ -322,6 +328,33 @@ fn beside_format_6_a_cluster_takes_exactly_what_that_release_knows() {
     assert_asks_for_upgrade(&fleet, OF_FORMAT_7);
     upgrade_third(&mut fleet);
     for &feature in OF_FORMAT_7 {
+        take(&fleet, 0, feature);
+    }
+    assert_cannot_join(&mut fleet, old);
+}
+
+/// The release leads, so it must read each change as this build has written it. Features of later formats
+/// must wait for the upgrade of its node.
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn beside_format_7_a_cluster_takes_exactly_what_that_release_knows() {
+    let Some(old) = binary_of_format(7) else { return };
+    let mut fleet = start_beside("features-7", &old);
+    assert_table_is_true(&fleet, &old, 7);
+    await_format(&fleet, 7);
+    fleet.make_leader(2);
+    assert_takes_up_to(&fleet, 7);
+    fleet.assert_tables_are_equal();
+
+    let later = FEATURES.iter().filter(|(needed, _)| *needed > 7);
+    let later: Vec<Use> = later.flat_map(|(_, uses)| uses.iter().copied()).collect();
+    if later.is_empty() {
+        return;
+    }
+    fleet.make_leader(0);
+    assert_asks_for_upgrade(&fleet, &later);
+    upgrade_third(&mut fleet);
+    for feature in later {
         take(&fleet, 0, feature);
     }
     assert_cannot_join(&mut fleet, old);
@@ -344,7 +377,7 @@ fn takes_exactly_what_is_known(format: u8) {
     upgrade_third(&mut fleet);
     fleet.kill(2);
     fleet.await_ready();
-    assert_takes_up_to(&fleet, 7);
+    assert_takes_up_to(&fleet, LATEST_FORMAT);
     assert_cannot_join(&mut fleet, old);
 }
 
@@ -352,7 +385,7 @@ fn upgrade_third(fleet: &mut Fleet) {
     fleet.stop(2);
     binary().clone_into(&mut fleet.binaries[2]);
     fleet.restart(&[2]);
-    await_format(fleet, 7);
+    await_format(fleet, LATEST_FORMAT);
 }
 
 fn assert_cannot_join(fleet: &mut Fleet, old: String) {

@@ -1,5 +1,5 @@
 //! A release opens whole a directory of this build, or refuses it by its version and changes nothing.
-//! 406ee3e reads data format 3, 4a8c29b format 4, 7aae892 format 5, and 18acff6 format 6.
+//! 406ee3e reads data format 3, 4a8c29b format 4, 7aae892 format 5, 18acff6 format 6, and c0dd18d format 7.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -177,9 +177,15 @@ fn format_5_takes_backups_restores_them_and_opens_all() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn format_6_takes_backups_restores_them_and_opens_all() {
     assert_opens_all(6);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn format_7_takes_backups_restores_them_and_opens_all() {
+    assert_opens_all(7);
 }
 
 fn assert_opens_all(format: u8) {
@@ -204,12 +210,38 @@ fn format_4_refuses_totals_by_the_version_and_changes_nothing() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn format_6_refuses_holds_and_grants_by_the_version_and_changes_nothing() {
     let sold = format!("{POLICY}{SOLD}");
     assert_refuses(6, 7, &sold, |daemon| daemon.ask(&["reserve", "sold", "/", "user=ann"]).ok());
     let grant = ["credits", "grant", "sold.credits", "user=ann", "5", "--id", "order-1"];
     assert_refuses(6, 7, &sold, |daemon| daemon.admin_command(&grant).ok());
+}
+
+/// A hold and a grant need format 7, and no later one.
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn format_7_opens_holds_and_grants_and_restores_them() {
+    let Some(old) = binary_of_format(7) else { return };
+    let Stored { directory, data, backup } = store("going-back-holds", CASES[0].0, binary());
+    let policy = directory.write("next.toml", &format!("{POLICY}{SOLD}"));
+    let daemon = serve(binary(), &data, &policy, &[]).unwrap();
+    let grant = ["credits", "grant", "sold.credits", "user=ann", "5", "--id", "order-1"];
+    daemon.admin_command(&grant).ok();
+    daemon.ask(&["reserve", "sold", "/", "user=ann", "--cost", "11"]).ok();
+    daemon.admin_command(&["backup", &backup]).ok();
+    stop(daemon);
+    assert_eq!(fs::read(format!("{data}/instance")).unwrap()[8], 7);
+
+    let restored = directory.0.join("restored").display().to_string();
+    run(&mut command_of(&old, ["restore", &backup, "--data", &restored])).ok();
+    for data in [data, restored] {
+        let daemon = serve(&old, &data, &policy, &[]).unwrap();
+        let show = ["credits", "show", "sold.credits", "user=ann", "--json"];
+        let statement = daemon.admin_command(&show).ok().json().remove(0);
+        assert_eq!([&statement["reserved"], &statement["balance"]], [2, 3], "{statement}");
+        assert_whole(daemon);
+    }
 }
 
 /// Under the policy, `change` stores something in the format `stored`, which is after `format`.

@@ -1,7 +1,7 @@
 //! Policies whose limits come and go, until new ones get the numbers of old ones.
 
 use serde_json::{Value, json};
-use tollkeeper_testkit::{Daemon, Fleet, avoid_midnight, http};
+use tollkeeper_testkit::{Daemon, Fleet, avoid_midnight, binary, http};
 
 use crate::releases::binary_of_format;
 
@@ -51,8 +51,21 @@ const NEW: &str = "api.new.limit.l = { per = ['user'], calendar = '9/day', keep 
 #[test]
 #[ignore = "slow; .ci/run runs it"]
 fn a_new_limit_inherits_nothing_with_its_number() {
+    reuse_numbers("numbers", binary());
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn numbers_that_format_7_has_reused_survive_an_upgrade() {
+    let Some(old) = binary_of_format(7) else { return };
+    reuse_numbers("numbers-7", &old);
+}
+
+/// A cluster of `first_binary` reuses a number. Then two of its nodes restart with this build.
+fn reuse_numbers(name: &str, first_binary: &str) {
     avoid_midnight();
-    let fleet = Fleet::plan("numbers", &policy(&[SEATS, HELD], 0), 3).patient();
+    let mut fleet = Fleet::plan(name, &policy(&[SEATS, HELD], 0), 3).patient();
+    fleet.binaries.fill(first_binary.to_owned());
     let mut fleet = fleet.with_flags(&["--http", "127.0.0.1:0"]).started(3);
     let leader = fleet.leader();
     let away = (leader + 1) % 3;
@@ -77,6 +90,9 @@ fn a_new_limit_inherits_nothing_with_its_number() {
     // One node reads the numbers from a snapshot, and one from the log.
     node.admin_command(&["snapshot", "now"]).ok();
     fleet.stop(leader);
+    for node in [leader, away] {
+        binary().clone_into(&mut fleet.binaries[node]);
+    }
     fleet.restart(&[leader, away]);
     fleet.await_ready();
     let node = fleet.node(away);
@@ -88,7 +104,7 @@ fn a_new_limit_inherits_nothing_with_its_number() {
 }
 
 #[test]
-#[ignore = "slow; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_that_has_run_out_takes_new_limits_once_it_is_upgraded() {
     let Some(old) = binary_of_format(6) else { return };
     let mut fleet = Fleet::plan("numbers-upgrade", &policy(&[], 4095), 3).patient();

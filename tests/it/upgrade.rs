@@ -35,15 +35,22 @@ fn a_cluster_of_format_5_is_upgraded_node_by_node_and_back() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_of_format_6_is_upgraded_node_by_node_and_back() {
     upgrade_and_go_back(6);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_cluster_of_format_7_is_upgraded_node_by_node_and_back() {
+    upgrade_and_go_back(7);
 }
 
 /// Under load, two nodes are upgraded and go back, and then all three are upgraded. Both builds lead,
 /// and read each other's snapshots and logs. Buckets change their quota meanwhile: with a node of format
 /// 3, all nodes convert them by the old rule. From format 5 on, the traffic is billed by [`plans`], and
-/// operators change them at each step. From format 6 on, a [`Customer`] buys and uses credits.
+/// operators change them at each step. From format 6 on, a [`Customer`] buys and uses credits. From
+/// format 7 on, its reservations are holds.
 fn upgrade_and_go_back(format: u8) {
     let Some(old) = binary_of_format(format) else { return };
     let plans = if format > 4 { plans::POLICY } else { "" };
@@ -61,7 +68,7 @@ fn upgrade_and_go_back(format: u8) {
     let converted = if format == 3 { (false, 0) } else { (true, 4880) };
     let mut users = (0..).map(|number| format!("u{number}"));
     let mut steps = 0;
-    let mut credits = Customer::default();
+    let mut credits = Customer::new(format);
     for (binary, nodes) in [(binary(), 2), (&old, 2), (binary(), 3)] {
         for node in 0..nodes {
             fleet.admin_command(node, &["cluster", "snapshot"]).ok();
@@ -113,9 +120,15 @@ fn a_cluster_that_mixes_format_5_with_this_build_has_equal_hashes_under_load() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_that_mixes_format_6_with_this_build_has_equal_hashes_under_load() {
     compare_hashes(6);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn a_cluster_that_mixes_format_7_with_this_build_has_equal_hashes_under_load() {
+    compare_hashes(7);
 }
 
 /// Each build leads while the nodes compare their hashes. Before that all nodes are killed, so that shares
@@ -173,9 +186,15 @@ fn an_empty_node_replaces_itself_in_a_cluster_that_mixes_format_5_with_this_buil
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn an_empty_node_replaces_itself_in_a_cluster_that_mixes_format_6_with_this_build() {
     replace_empty_node(6);
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn an_empty_node_replaces_itself_in_a_cluster_that_mixes_format_7_with_this_build() {
+    replace_empty_node(7);
 }
 
 /// A pod may lose its volume during an upgrade. The empty node runs one build, and the leader the other.
@@ -203,7 +222,7 @@ fn replace_empty_node(format: u8) {
 /// The release of format 3 does not know version 4 of the policy language. Whoever leads, the cluster
 /// takes other policies meanwhile.
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn an_imported_policy_is_refused_until_the_last_node_is_upgraded() {
     let Some(old) = binary_of_format(3) else { return };
     let mut fleet = Fleet::plan("upgrade-language", POLICY, 3);
@@ -234,7 +253,7 @@ fn an_imported_policy_is_refused_until_the_last_node_is_upgraded() {
 /// The release of format 3 does not know the right `scripts`. It refuses a principal with an
 /// unknown bit, in its log and in a snapshot.
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn all_rights_can_be_given_during_an_upgrade_and_scripts_alone_after_it() {
     let Some(old) = binary_of_format(3) else { return };
     let mut fleet = Fleet::plan("upgrade-rights", POLICY, 3);

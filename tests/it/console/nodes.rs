@@ -82,7 +82,25 @@ fn a_node_shows_the_ways_of_the_others_and_invents_nothing_for_a_dead_one() {
 }
 
 #[test]
-#[ignore = "needs the program of an older release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/run runs it"]
+fn nodes_of_format_7_and_of_this_build_show_each_others_details() {
+    let Some(old) = binary_of_format(7) else { return };
+    let mut fleet = Fleet::plan("console-format-7", POLICY, 3).patient();
+    fleet.binaries[1..].fill(old);
+    let fleet = fleet.started(3);
+
+    await_way(fleet.node(1), "/many", fleet.node(0), "log");
+    for node in [0, 1] {
+        eventually(|| {
+            let text = fleet.admin_command(node, &["top"]).ok().stdout;
+            let versions = ["0.5.0", VERSION].map(|version| text.matches(version).count());
+            (versions == [2, 1]).then_some(()).ok_or(text)
+        });
+    }
+}
+
+#[test]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_node_of_an_older_release_shows_what_it_tells() {
     let Some(older) = binary_of_format(6) else { return };
     let mut fleet = Fleet::plan("console-older", POLICY, 3).patient();

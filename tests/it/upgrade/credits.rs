@@ -5,23 +5,30 @@ use tollkeeper_testkit::{Daemon, Fleet, Output, eventually};
 
 pub(super) const POLICY: &str = r#"
 [api.sold.limit]
-plan = { per = ["account"], calendar = "10/year", split = true, otherwise = "credits" }
-credits = { per = ["account"], prepaid = true }
+plan = { per = ["account"], calendar = "10/year", keep = "400day", split = true, otherwise = "credits" }
+credits = { per = ["account"], prepaid = true, keep = "400day" }
 "#;
 
 const INCLUDED: u64 = 10;
 const GRANT: u64 = 100;
 const ESTIMATE: u64 = 50;
 const COST: u64 = 30;
+/// The part of each grant that is revoked, from data format 7 on.
+const REFUNDED: u64 = 5;
 
 /// Has a reservation open whenever a node changes its build.
-#[derive(Default)]
 pub(super) struct Customer {
+    /// The data format of the release.
+    format: u8,
     steps: u64,
     reservation: Option<String>,
 }
 
 impl Customer {
+    pub(super) fn new(format: u8) -> Self {
+        Self { format, steps: 0, reservation: None }
+    }
+
     /// Settles the last step's reservation at this node, buys credits, and reserves again. Then all nodes
     /// must have the balance that the customer expects.
     pub(super) fn take_step(&mut self, fleet: &Fleet, node: usize) {
@@ -35,12 +42,22 @@ impl Customer {
             fleet.node(node),
             &format!("credits grant sold.credits account=a {GRANT} --id {}", self.steps),
         );
+        let mut granted = GRANT;
+        if self.format > 6 {
+            let options = format!("--id {} --refunded {REFUNDED}", self.steps);
+            operate(fleet.node(node), &format!("credits revoke sold.credits {options}"));
+            granted -= REFUNDED;
+        }
         self.reservation = Some(self.reserve(fleet, node));
 
-        let balance = INCLUDED + self.steps * GRANT - (self.steps - 1) * COST - ESTIMATE;
+        let settled = (self.steps - 1) * COST;
+        let balance = INCLUDED + self.steps * granted - settled - ESTIMATE;
         for node in 0..3 {
             let statement = operate(fleet.node(node), "credits show sold.credits account=a");
             assert_eq!(statement["balance"], balance, "{statement}");
+            if self.format > 6 {
+                assert_eq!(billed(fleet.node(node)), settled, "a hold is not billed");
+            }
         }
     }
 
@@ -49,6 +66,15 @@ impl Customer {
         let answer = ask(fleet.node(node), &format!("reserve sold / account=a {options}"));
         answer["reservation"]["id"].as_str().unwrap().to_owned()
     }
+}
+
+/// Returns the sum of the customer's totals.
+fn billed(node: &Daemon) -> u64 {
+    let rows = eventually(|| {
+        let output = node.admin_command(&["history", "totals", "sold", "account=a", "--json"]);
+        if output.code == 0 { Ok(output.json()) } else { Err(output) }
+    });
+    rows.iter().map(|row| row["units"].as_u64().unwrap()).sum()
 }
 
 /// Sends a command to the binary port until it succeeds. All of these may be repeated.

@@ -7,7 +7,7 @@ use tollkeeper_testkit::{
 };
 
 use super::credits::{ask, operate};
-use crate::features::await_format;
+use crate::features::{LATEST_FORMAT, await_format};
 use crate::releases::binary_of_format;
 
 const POLICY: &str = r#"schema = 1
@@ -60,7 +60,7 @@ const ENDINGS: [Ending; 4] =
     [Ending::Cancel, Ending::Settle(60), Ending::Settle(230), Ending::ProlongAndSettle(120)];
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_single_node_bills_once_what_format_6_left_open() {
     let Some(old) = binary_of_format(6) else { return };
     avoid_midnight();
@@ -84,7 +84,7 @@ fn a_single_node_bills_once_what_format_6_left_open() {
 }
 
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_cluster_bills_once_what_format_6_left_open_and_holds_after_its_last_node() {
     let Some(old) = binary_of_format(6) else { return };
     avoid_midnight();
@@ -107,7 +107,7 @@ fn a_cluster_bills_once_what_format_6_left_open_and_holds_after_its_last_node() 
         fleet.assert_tables_are_equal();
     }
 
-    await_format(&fleet, 7);
+    await_format(&fleet, LATEST_FORMAT);
     for account in &mut late {
         account.hold(fleet.node(0));
     }
@@ -121,7 +121,7 @@ fn a_cluster_bills_once_what_format_6_left_open_and_holds_after_its_last_node() 
 
 /// Regression: the rows said `complete`, although nobody knew what the node owed.
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_removal_beside_format_6_leaves_a_gap() {
     let Some(old) = binary_of_format(6) else { return };
     avoid_midnight();
@@ -138,7 +138,7 @@ fn a_removal_beside_format_6_leaves_a_gap() {
 
 /// Regression: the release's gap said `too_low`, although it may stand for a refund.
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn only_gaps_from_after_the_upgrade_are_surely_too_low() {
     let Some(old) = binary_of_format(6) else { return };
     avoid_midnight();
@@ -159,7 +159,7 @@ fn only_gaps_from_after_the_upgrade_are_surely_too_low() {
     fleet.assert_tables_are_equal();
 
     upgrade(&mut fleet, 2);
-    await_format(&fleet, 7);
+    await_format(&fleet, LATEST_FORMAT);
     assert_eq!(pass_while_off(&fleet, 2, "later"), "too_low");
     restart_from_snapshots(&mut fleet);
     assert_eq!(pass_while_off(&fleet, 2, "at_old"), "both");
@@ -168,7 +168,7 @@ fn only_gaps_from_after_the_upgrade_are_surely_too_low() {
 
 /// Regression: each link got the whole refund.
 #[test]
-#[ignore = "needs the program of a release; .ci/run runs it"]
+#[ignore = "needs the program of a release; .ci/long runs it"]
 fn a_refund_beside_format_6_counts_once_on_a_chain_in_shadow_mode() {
     let Some(old) = binary_of_format(6) else { return };
     avoid_midnight();

@@ -69,13 +69,21 @@ wallet = { on = "/wallet", per = ["user"], prepaid = true, keep = "35day", unset
 tab    = { on = "/tab", per = ["user"], prepaid = true, keep = "35day", charge = "debt" }
 "#;
 
+/// What needs data format 7: a split chain that reports charge, and a quota from an attribute.
+const REPORTED: &str = r#"
+metered  = { on = "/metered", per = ["user"], calendar = "10/day", keep = "35day", split = true, charge = { status = "2*" }, otherwise = "postpaid" }
+postpaid = { per = ["user"], prepaid = true, keep = "35day" }
+seats    = { on = "/metered", per = ["user"], fixed = "5/s", scale = { by = "seats", default = 1, max = 9 } }
+"#;
+
 /// The APIs of the load, with all that a data format has. From format 5 on, calendars keep totals.
 pub(super) fn policy(format: u8) -> String {
     match format {
         ..=3 => String::new(),
         4 => POLICY.to_owned(),
         5 => POLICY.replace(", calendar =", ", keep = '400day', calendar =") + PLANS,
-        _ => policy(5) + SPLIT + super::credits::POLICY,
+        6 => policy(5) + SPLIT + super::credits::POLICY,
+        _ => policy(5) + SPLIT + REPORTED + super::credits::POLICY,
     }
 }
 
@@ -117,27 +125,30 @@ enum Work {
     Scripts,
     /// This needs data format 5.
     Plans,
-    /// This needs data format 6.
+    /// This needs data format 6. From format 7 on, its reservations are holds.
     Credits,
+    /// This needs data format 7.
+    Postpaid,
 }
 
 impl Work {
     /// A turn with credits has many more commands than the others.
     fn turns_to_await(self) -> u64 {
-        if matches!(self, Self::Credits) { BALANCES.len() as u64 } else { 10 }
+        if matches!(self, Self::Credits | Self::Postpaid) { BALANCES.len() as u64 } else { 10 }
     }
 
     fn is_known_to(self, format: u8) -> bool {
         match self {
             Self::Plans => format > 4,
             Self::Credits => format > 5,
+            Self::Postpaid => format > 6,
             _ => true,
         }
     }
 }
 
 /// The clients go to the nodes in turns, so each node gets checks to answer from memory.
-const CLIENTS: [Work; 10] = [
+const CLIENTS: [Work; 11] = [
     Work::Memory,
     Work::Memory,
     Work::Memory,
@@ -148,6 +159,7 @@ const CLIENTS: [Work; 10] = [
     Work::Scripts,
     Work::Plans,
     Work::Credits,
+    Work::Postpaid,
 ];
 
 /// The addresses of the nodes' Redis ports, which stay when a node restarts.
@@ -247,6 +259,7 @@ impl Client {
             Work::Scripts => self.run_script().await,
             Work::Plans => self.use_plans().await,
             Work::Credits => self.use_credits().await,
+            Work::Postpaid => self.use_postpaid().await,
         }
     }
 
@@ -366,6 +379,29 @@ impl Client {
             finish(reservation, random.below(21)).await;
         }
         is_granted
+    }
+
+    /// A grant is revoked in part while a call holds units, and a report then charges the same chain. The
+    /// client also sends checks that are denied, but charged as debt.
+    async fn use_postpaid(&self) -> bool {
+        let plans = self.plans.as_ref().unwrap();
+        let turn = self.turn as u64;
+        let user = format!("reporter-{}", turn / 4);
+        let args = CheckArgs::new().value("method", "GET").value("path", "/metered");
+        let args = args.value("user", user.clone()).value("seats", (1 + turn % 3).to_string());
+        let args = args.cost("requests", 1 + turn % 5);
+        let mut order = json!({ "api": "plans", "limit": "postpaid", "id": turn.to_string() });
+        let is_granted = self.grant(order.clone(), &user).await;
+
+        let hold = self.reserve_briefly(plans, args.clone()).await;
+        order["refunded"] = json!(1 + turn % 14);
+        let is_revoked = self.post("/v1/credits/revoke", order).await;
+        let is_reported = self.report(&args.value("status", "200")).await.is_ok();
+        if let Some(hold) = hold {
+            finish(hold, turn).await;
+        }
+        self.cluster.check(&self.kinds, &self.request(&["debt"], 9)).await.unwrap();
+        is_granted && is_revoked && is_reported
     }
 
     /// Every second grant expires within a second.
