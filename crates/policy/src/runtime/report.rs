@@ -203,13 +203,16 @@ impl Handle {
     /// Returns the status if it is missing, or is a word where the limit expects a number.
     fn unusable_status(&self, limit: &Limit, facts: &Facts<'_>) -> Option<BadSlot> {
         let slot = self.slot("status")? as u16;
-        let mut matchers = limit.charging.reports.iter().chain(&limit.scope.on);
+        let expects_number = || {
+            let mut matchers = limit.charging.reports.iter().chain(&limit.scope.on);
+            let mut cost_tables = limit.pricing.costs.choices_for(facts);
+            matchers.any(|matcher| matcher.expects_number(slot))
+                || cost_tables.any(|table| table.expects_number(slot))
+        };
         let found = match facts.value(slot) {
             None | Some([]) => ValueProblem::Missing,
             Some(value) if value.iter().all(u8::is_ascii_digit) => return None,
-            Some(_) if matchers.any(|matcher| matcher.expects_number(slot)) => {
-                ValueProblem::Invalid
-            }
+            Some(_) if expects_number() => ValueProblem::Invalid,
             Some(_) => return None,
         };
         Some(BadSlot { slot, found })
@@ -319,6 +322,16 @@ mod tests {
             let without_status = report(&limits, &[("account", "a")]);
             assert_eq!(without_status, applied("tokens", "calls"), "{options}");
         }
+    }
+
+    #[test]
+    fn a_word_is_free_only_if_the_cost_table_has_words() {
+        let numbers = calls("charge = 'reported', cost.attr.status = { '2*' = 1, '*' = 0 }");
+        assert_eq!(with_status(&[&numbers, TOKENS], "$status"), applied("tokens", "calls"));
+        assert_eq!(with_status(&[&numbers], "$status"), applied("", "calls"));
+
+        let words = numbers.replace("'*' = 0", "timeout = 0, '*' = 0");
+        assert_eq!(with_status(&[&words, TOKENS], "timeout"), applied("tokens", ""));
     }
 
     #[test]

@@ -277,6 +277,16 @@ impl Choice {
         found.is_none_or(|found| ranges.iter().any(|(_, entry)| *entry == found))
     }
 
+    /// Whether the table chooses by the attribute in a slot, and only has keys such as `200` or
+    /// `2*` besides its default.
+    pub(super) fn expects_number(&self, wanted: u16) -> bool {
+        let Self::Attribute { slot, entries, begins, .. } = self else { return false };
+        let mut keys = entries.iter().chain(begins.iter()).map(|(key, _)| key).peekable();
+        *slot == wanted
+            && keys.peek().is_some()
+            && keys.all(|key| key.iter().all(u8::is_ascii_digit))
+    }
+
     /// Picks the next step for a request.
     #[inline(always)]
     fn next(&self, facts: &Facts<'_>) -> Result<Next, NoTier> {
