@@ -155,6 +155,22 @@ fn ignore_others_reads_refunded_and_debt_only_from_an_export_or_on_request() {
     let json_export = operate(&daemon, "credits export - --json").ok().stdout;
     let in_debt = json_export.lines().find(|line| line.contains("debt")).unwrap();
     assert_eq!(import("g", &in_debt.replace("\"f\"", "\"@\""), ""), (-6, 0));
+    assert_eq!(import("h", export, " --ignore reason"), (-6, 0));
+}
+
+/// Regression: a misspelt source field was dropped silently, because JSON lines have no header.
+#[test]
+fn an_import_warns_if_no_json_line_has_the_field_of_a_renamed_column() {
+    let directory = Directory::new("credits-absent-field");
+    let daemon = serve(&directory);
+    let row = r#"{"limit":"shop.credits","account":"a","id":"i","amount":100,"spent":60}"#;
+    let file = directory.write("grants", row);
+    let warnings = |field: &str| {
+        let command = format!("credits import {file} --ignore-others --column used={field}");
+        operate(&daemon, &command).ok().stderr
+    };
+    assert!(!warnings("spent").contains("no row has"));
+    assert!(warnings("spnt").contains("no row has the field `spnt`"));
 }
 
 #[test]

@@ -46,8 +46,8 @@ pub(super) struct Columns {
 /// A column that has another name in the file.
 #[derive(Clone)]
 pub(super) struct Renamed {
-    column: String,
-    in_file: String,
+    pub(super) column: String,
+    pub(super) in_file: String,
 }
 
 /// What is wrong with a `--column`.
@@ -139,11 +139,14 @@ impl Columns {
         self.find_or_ignore(name) == Some(Column::Ignored)
     }
 
+    /// Whether a header has all columns of an export, even if some of them are ignored.
+    fn is_export<'n>(&self, names: impl Iterator<Item = &'n str> + Clone) -> bool {
+        let names = names.map(|name| cell::trim(name).trim_matches('"'));
+        self.exported.iter().all(|exported| names.clone().any(|name| is_like(exported, name)))
+    }
+
     /// Marks the [opt-in](Self::opt_in) columns of a header that must not be read.
     fn skip_opt_in(&self, header: &mut [Option<Column<'_>>]) {
-        if self.exported.iter().all(|name| header.contains(&Some(Column::Known(name)))) {
-            return;
-        }
         for column in header {
             if let Some(Column::Known(name)) = *column
                 && self.opt_in.contains(&name)
@@ -175,7 +178,9 @@ impl Columns {
         names: impl Iterator<Item = &'n str> + Clone,
     ) -> Result<Vec<Column<'_>>, Vec<HeaderError>> {
         let mut found: Vec<_> = names.clone().map(|name| self.find_or_ignore(name)).collect();
-        self.skip_opt_in(&mut found);
+        if !self.opt_in.is_empty() && !self.is_export(names.clone()) {
+            self.skip_opt_in(&mut found);
+        }
 
         // A line without any known name may be data with a secret, so the error repeats none of it.
         if !found.iter().any(|column| matches!(column, Some(Column::Known(_)))) {

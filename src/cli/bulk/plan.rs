@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use crate::admin::bodies::{BatchGrowth, Effect, RowOutcome};
 
-use super::columns::Columns;
+use super::columns::{Columns, Renamed};
 use super::kind::{Kind, Record, Scope, digest};
 use super::problems::{Problems, without_secrets};
 use super::rows::Rows;
@@ -141,7 +141,19 @@ impl<'c> Plan<'c> {
         }
 
         plan.check::<K>(server, &batch, &mut waiting)?;
+        plan.warn_of_absent_fields(columns);
         Ok(plan)
+    }
+
+    /// Warns if no row has a field that `--column` names. JSON lines have no header that would
+    /// reveal a misspelt name, and a field may be optional, so this is not an error.
+    fn warn_of_absent_fields(&mut self, columns: &Columns) {
+        for Renamed { column, in_file } in &columns.renamed {
+            if !self.columns.is_empty() && !self.columns.contains(column.as_str()) {
+                let warning = format!("no row has the field `{in_file}`, which --column names");
+                self.warnings.add(1, warning);
+            }
+        }
     }
 
     /// Whether the file has the record with this `id`.
