@@ -1,6 +1,6 @@
 //! How many cases, seeds or rounds the randomized tests try. `TOLLKEEPER_TEST_DOSE` names the tier.
 
-/// Returns `quick` for `cargo test`, `landing` for `.ci/run`, and `full` for `.ci/long`.
+/// Returns `quick` for `cargo test` and `.ci/run`, and `landing` or `full` for parts of `.ci/long`.
 pub fn tiered<T>(quick: T, landing: T, full: T) -> T {
     match std::env::var("TOLLKEEPER_TEST_DOSE").as_deref() {
         Err(_) => quick,
