@@ -4,7 +4,7 @@
 //! single node or a leader, looks at its memory first. Every node that applies the command gets the
 //! result as an [`Allowance`].
 //!
-//! [totals]: crate::totals::Total
+//! [totals]: crate::billing::totals::Total
 
 /// Which new totals the memory as a whole has capacity for, from the emptiest memory to the
 /// fullest. Within its reserve, an API gets new totals however full the memory is.

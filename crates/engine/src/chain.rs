@@ -8,8 +8,8 @@
 //! | has none | the one that has capacity soonest | the same |
 //!
 //! So the rest of the engine sees one limit for each chain, and the wait of a denial is that of the
-//! earliest link. Chains that split a cost are [payments](super::payment). They come here only if a
-//! node decides alone (`local/links.rs`).
+//! earliest link. Chains that split a cost are [payments](super::billing::payment). They come here
+//! only if a node decides alone (`local/links.rs`).
 //!
 //! For example, a plan has 3 units left and its overage limit 50. The plan pays a cost of 2. The
 //! overage limit pays all of a cost of 10, and the plan keeps its 3.

@@ -58,7 +58,8 @@ pub enum Sharing {
     /// The first link that has capacity for all of it pays.
     #[default]
     Whole = 0,
-    /// Each link [pays what it has](super::payment). A balance alone is a split chain of one link.
+    /// Each link [pays what it has](super::billing::payment). A balance alone is a split chain of
+    /// one link.
     Split = 1,
     /// Like [`Sharing::Split`], but the cost was used already, as with [`ChargeOn::PastUse`].
     SplitPastUse = 2,
@@ -219,7 +220,7 @@ impl Charge {
         matches!(self.quota, Quota::Prepaid(_))
     }
 
-    /// Whether it is a [payment](super::payment), which the table cannot decide by itself.
+    /// Whether it is a [payment](super::billing::payment), which the table cannot decide by itself.
     #[inline]
     pub fn is_payment(&self) -> bool {
         self.on.split_chain().is_some() || self.is_prepaid()

@@ -100,7 +100,8 @@ pub enum Command {
         /// The change to the registry.
         step: ShareholderStep,
     },
-    /// Acts on the next bytes of the group, which are [notes](super::totals::Note) about totals.
+    /// Acts on the next bytes of the group, which are [notes](super::billing::totals::Note) about
+    /// totals.
     Notes {
         /// The length of the encoded notes.
         bytes: u32,

@@ -79,8 +79,8 @@ pub struct Reading {
     pub quota: Quota,
     /// The fill of the counter, with what the check has charged.
     pub fill: Fill,
-    /// Units that the check asked for. If a link of a [split chain](crate::payment) pays, its part
-    /// of them.
+    /// Units that the check asked for. If a link of a [split chain](crate::billing::payment) pays,
+    /// its part of them.
     pub cost: u64,
     /// Whether this limit alone would have allowed the request.
     pub fits: bool,
@@ -110,7 +110,7 @@ impl Reading {
         self.fill.used().unwrap_or_else(|| self.limit().saturating_sub(self.remaining()))
     }
 
-    /// Counts [held](crate::holds) units of a window or a balance as used.
+    /// Counts [held](crate::billing::holds) units of a window or a balance as used.
     #[inline]
     pub fn count_as_used(&mut self, held: u64) {
         if held > 0
@@ -334,8 +334,8 @@ pub enum Refusal {
         /// The number that was asked for.
         used: u64,
     },
-    /// Caller: only [grants](crate::credits::Grant) and revocations change what a customer has paid
-    /// for.
+    /// Caller: only [grants](crate::billing::credits::Grant) and revocations change what a customer
+    /// has paid for.
     #[error(
         "a prepaid balance cannot be reset or set; use `tollkeeper credits grant` or \
          `tollkeeper credits revoke`"

@@ -4,7 +4,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use crate::credits::Order;
+use crate::billing::credits::Order;
 
 /// Declares the fuzz targets of a crate, and a test for each that runs it on its corpus. A target
 /// takes any bytes, and panics if the code breaks one of its rules. The rules are in files called

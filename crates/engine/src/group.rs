@@ -6,15 +6,15 @@
 //!
 //! See also [notes] and [the store].
 //!
-//! [notes]: crate::totals::Note
+//! [notes]: crate::billing::totals::Note
 //! [the store]: crate::store
 
 use alloc::vec::Vec;
 use core::mem::take;
 use core::ops::Range;
 
-use super::adjustment::Adjusted;
 use super::allowance::{Allowance, TotalsHeadroom};
+use super::billing::adjustment::Adjusted;
 use super::charge::Charge;
 use super::decision::{Decision, Reading};
 use super::memory::Waits;

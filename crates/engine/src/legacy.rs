@@ -1,15 +1,15 @@
 //! Names the rules that came with data format 7, besides holds themselves and the rules for totals
-//! in `billing/legacy.rs`.
+//! in `billing/totals_store/legacy.rs`.
 //!
 //! Replicas must stay equal, so a cluster does without these rules while a member may run 0.4.0.
 //! Each answer is yes once [holds have begun](State::have_holds_begun).
 
-use crate::credits::Books;
+use crate::billing::credits::Books;
 use crate::state::State;
 
 impl Books {
-    /// Whether a [grant](crate::credits::Grant) notes when it was used up, and no longer counts
-    /// against the maxima.
+    /// Whether a [grant](crate::billing::credits::Grant) notes when it was used up, and no longer
+    /// counts against the maxima.
     #[inline]
     pub(crate) fn retires_used_up_grants(&self) -> bool {
         self.holds.have_begun()
@@ -45,7 +45,7 @@ impl Books {
         self.holds.have_begun()
     }
 
-    /// Whether settled units that no window can count leave a [gap](crate::totals::Gap).
+    /// Whether settled units that no window can count leave a [gap](crate::billing::totals::Gap).
     #[inline]
     pub(crate) fn notes_uncounted_settlements(&self) -> bool {
         self.holds.have_begun()

@@ -48,24 +48,11 @@ pub mod page;
 
 pub mod allowance;
 
-pub mod adjustment;
+pub mod billing;
 
 pub mod session;
 
 pub mod command;
-
-pub mod totals;
-
-#[cfg(not(table_model))]
-mod billing;
-
-#[cfg(not(table_model))]
-pub mod credits;
-#[cfg(not(table_model))]
-pub mod holds;
-
-#[cfg(not(table_model))]
-pub mod payment;
 
 #[cfg(not(table_model))]
 pub mod reservation;

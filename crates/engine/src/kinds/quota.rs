@@ -34,7 +34,7 @@ pub enum Kind {
     Level = 6,
     /// At most N units in one request. There is no counter.
     Cap = 7,
-    /// A balance of [credits](crate::credits). The wire protocol shows it as a level.
+    /// A balance of [credits](crate::billing::credits). The wire protocol shows it as a level.
     Prepaid = 15,
 }
 
@@ -97,10 +97,10 @@ pub enum Quota {
     Level(Level),
     /// At most N units in one request.
     Cap(Cap),
-    /// A balance of [credits](crate::credits), with the windows of its totals. The table has no
-    /// counter for it. In a charge this quota has no units, so only the state can let it pay. In a
-    /// reading it has the units of the [grants](crate::credits::Grant) that have not ended, and the
-    /// fill of a level.
+    /// A balance of [credits](crate::billing::credits), with the windows of its totals. The table
+    /// has no counter for it. In a charge this quota has no units, so only the state can let it
+    /// pay. In a reading it has the units of the [grants](crate::billing::credits::Grant) that have
+    /// not ended, and the fill of a level.
     Prepaid(Calendar),
     /// A limit of this kind that allows everything and keeps no counter. Windows and levels can
     /// also count without a limit: then their units are [`UNLIMITED`].

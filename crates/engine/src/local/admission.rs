@@ -9,10 +9,10 @@
 
 use alloc::vec::Vec;
 
+use crate::billing::totals::{Span, Window, seconds_of, time_of};
 use crate::charge::Charge;
 use crate::numbering::{Edition, Numbering};
 use crate::time::Now;
-use crate::totals::{Span, Window, seconds_of, time_of};
 
 /// The serial number of an admission whose units no private counter has.
 pub(super) const UNCOUNTED: u64 = 0;

@@ -10,13 +10,15 @@
 //! the outcome to [`Local::note_paid`].
 //!
 //! [corrections]: crate::local::Correction
-//! [notes]: crate::totals::Note
-//! [gaps]: crate::totals::Gap
+//! [notes]: crate::billing::totals::Note
+//! [gaps]: crate::billing::totals::Gap
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::num::NonZeroU32;
 
+use crate::billing::totals::{Span, Window, seconds_of};
+use crate::billing::totals_store::Totals;
 use crate::charge::{Amend, Charge, LimitId};
 use crate::command::{Command, Outcome};
 use crate::group::{Group, Operands, Outcomes, Undecided};
@@ -24,9 +26,7 @@ use crate::kinds::Boundaries;
 use crate::numbering::Edition;
 use crate::quota::Quota;
 use crate::reservation::Step;
-use crate::state::Totals;
 use crate::time::{Lead, Now, SECOND, Timestamp};
-use crate::totals::{Span, Window, seconds_of};
 
 use super::admission::{Admission, is_first_link};
 use super::corrections::Correction;

@@ -10,17 +10,17 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::num::NonZeroU32;
 
+use crate::billing::payment::refund_groups;
+use crate::billing::totals::{Cause, Gap, Span, Window};
+use crate::billing::totals_store::Totals;
 use crate::charge::{Amend, Charge};
 use crate::command::Command;
 use crate::group::{Group, Operands};
 use crate::numbering::{Edition, Numbering};
-use crate::payment::refund_groups;
 use crate::permit::PermitId;
 use crate::reservation::{LATE_MAX, ReservationId, Step};
 use crate::session::{RequestId, TextId};
-use crate::state::Totals;
 use crate::time::Timestamp;
-use crate::totals::{Cause, Gap, Span, Window};
 
 use super::admission::Admission;
 use super::counters::CounterId;
@@ -34,7 +34,7 @@ pub enum Correction {
     Charge(Admission, Option<RequestId>),
     /// Refunds what the log charged for a request that the node has denied.
     Refund {
-        /// One charge, or the links of a [split chain](crate::payment).
+        /// One charge, or the links of a [split chain](crate::billing::payment).
         charges: Vec<Charge>,
         /// When the log charged it.
         charged_at: Timestamp,

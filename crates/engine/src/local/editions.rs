@@ -4,12 +4,12 @@
 //! For example, a node owes 5 units on limit number 7. Meanwhile that limit is removed, and a new
 //! one gets its number. The 5 units must not be billed to the new limit.
 
+use crate::billing::totals::{Cause, Concerned, Gap, Note};
+use crate::billing::totals_store::Totals;
 use crate::charge::LimitId;
 use crate::command::Command;
 use crate::group::{Group, Operands};
 use crate::numbering::{Edition, Numbering};
-use crate::state::Totals;
-use crate::totals::{Cause, Concerned, Gap, Note};
 
 use super::Local;
 

@@ -17,11 +17,11 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
+use crate::billing::totals::{Cause, Gap, Span, Window, seconds_of};
 use crate::charge::Charge;
 use crate::numbering::{Edition, Numbering};
 use crate::session::{Done, RequestId};
 use crate::time::{Nanos, Now, Timestamp};
-use crate::totals::{Cause, Gap, Span, Window, seconds_of};
 
 use super::corrections::Correction;
 use super::unreported::Unreported;

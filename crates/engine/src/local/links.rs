@@ -2,24 +2,25 @@
 //! while it is cut off from its cluster.
 //!
 //! Two kinds of link have *bought units*, which no new window brings back: a
-//! [level](crate::quota::Quota::Level) and a prepaid [balance](crate::credits::Balance). The node
-//! cannot know how many of those the other nodes spend, and none must be spent twice. So such a
-//! link denies a request that it would have to pay. Otherwise the rules are those of the log.
+//! [level](crate::quota::Quota::Level) and a prepaid [balance](crate::billing::credits::Balance).
+//! The node cannot know how many of those the other nodes spend, and none must be spent twice. So
+//! such a link denies a request that it would have to pay. Otherwise the rules are those of the
+//! log.
 //!
 //! For example, a plan has 3 units left, and a request costs 10. In a [split
-//! chain](crate::payment), the plan pays 3 and an overage limit after it pays 7. If a balance comes
-//! after the plan instead, the request is denied.
+//! chain](crate::billing::payment), the plan pays 3 and an overage limit after it pays 7. If a
+//! balance comes after the plan instead, the request is denied.
 //!
-//! First, one link of each chain is chosen for the whole cost, and [held](crate::holds) units count
-//! as used. For a split chain that choice is provisional: [`divide`] then finds the payers without
-//! regard to holds, which only decide whether the request passes.
+//! First, one link of each chain is chosen for the whole cost, and [held](crate::billing::holds)
+//! units count as used. For a split chain that choice is provisional: [`divide`] then finds the
+//! payers without regard to holds, which only decide whether the request passes.
 
 use alloc::vec::Vec;
 
+use crate::billing::payment::{Positions, split_chains};
 use crate::chain;
 use crate::charge::{Charge, Effect};
 use crate::decision::{self, Reading, Verdict};
-use crate::payment::{Positions, split_chains};
 
 use super::Part;
 
@@ -81,8 +82,8 @@ pub(super) fn choose(parts: &mut [Part], readings: &mut [Reading]) {
     }
 }
 
-/// Divides the cost of a [split chain](crate::payment), for which one link was chosen. That choice
-/// stands if nothing is to be divided.
+/// Divides the cost of a [split chain](crate::billing::payment), for which one link was chosen.
+/// That choice stands if nothing is to be divided.
 fn divide(links: Positions, parts: &mut [Part], readings: &mut [Reading]) {
     let (asked, passes) = match plan_split(links, parts, readings) {
         Split::Pay(asked) => (asked, true),

@@ -18,7 +18,7 @@
 //! See also [chains] and [totals].
 //!
 //! [chains]: crate::chain
-//! [totals]: crate::totals::Total
+//! [totals]: crate::billing::totals::Total
 
 mod admission;
 mod arrears;
@@ -37,15 +37,15 @@ mod tests;
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::vec::Vec;
 
+use crate::billing::payment::note_drained_chains;
+use crate::billing::totals::{Gap, Note, Span};
 use crate::charge::{Amend, Charge, ChargeOn};
 use crate::decision::{Decision, Reading, Verdict};
 use crate::kinds::{CounterStorage, Fill};
 use crate::numbering::{Edition, Numbering};
-use crate::payment::note_drained_chains;
 use crate::quota::Quota;
 use crate::session::{Done, RequestId};
 use crate::time::{Nanos, Now};
-use crate::totals::{Gap, Note, Span};
 
 use corrections::Corrections;
 use counters::{CounterId, Counters};
@@ -96,8 +96,9 @@ pub struct Part {
     pub known: Reading,
     /// Whether the limit allows every request that gets no exact decision.
     pub is_waived: bool,
-    /// For a link of a [split chain](crate::payment), the units that are [held](crate::holds)
-    /// besides `known`. It is `None` until holds have begun, and then one link pays the whole cost.
+    /// For a link of a [split chain](crate::billing::payment), the units that are
+    /// [held](crate::billing::holds) besides `known`. It is `None` until holds have begun, and then
+    /// one link pays the whole cost.
     pub held: Option<u64>,
 }
 

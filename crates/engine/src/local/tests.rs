@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::billing::totals::{Cause, KeptLimit, Series, SeriesId};
 use crate::charge::{Effect, LimitId};
 use crate::decision::Retry;
 use crate::group::{Details, Outcomes, Undecided};
@@ -12,7 +13,6 @@ use crate::quota::Align;
 use crate::state::State;
 use crate::table::Stamp;
 use crate::time::{SECOND, Timestamp, UtcTime};
-use crate::totals::{Cause, KeptLimit, Series, SeriesId};
 use crate::turn::MaxDelay;
 
 const SEED: Seed = Seed::new([7; 16]);

@@ -5,18 +5,18 @@
 //! A total then lacks 5 units, so a [`Note`] of that gap waits here until the log can take it. The
 //! names of [customers] wait in the same way.
 //!
-//! [gaps]: crate::totals::Gap
-//! [totals]: crate::totals::Total
-//! [customers]: crate::totals::Customer
+//! [gaps]: crate::billing::totals::Gap
+//! [totals]: crate::billing::totals::Total
+//! [customers]: crate::billing::totals::Customer
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
+use crate::billing::totals::{Cause, Concerned, Gap, NOTES_BYTES_MAX, Note, Span, Window};
+use crate::billing::totals_store::Totals;
 use crate::charge::{Charge, LimitId};
 use crate::key::Key;
 use crate::numbering::{Edition, Numbering};
-use crate::state::Totals;
-use crate::totals::{Cause, Concerned, Gap, NOTES_BYTES_MAX, Note, Span, Window};
 
 use super::stats::{LocalStats, Uncharged};
 

@@ -7,9 +7,9 @@
 
 use alloc::vec::Vec;
 
+use crate::billing::credits::Draw;
+use crate::billing::holds::{CustomerId, HoldId};
 use crate::charge::{CHARGES_MAX, Charge, ChargeOn, Effect, LimitId, Link, PastCharge, Sharing};
-use crate::credits::Draw;
-use crate::holds::{CustomerId, HoldId};
 use crate::key::Key;
 use crate::permit::PermitId;
 use crate::quota::{Quota, UNITS_MAX};

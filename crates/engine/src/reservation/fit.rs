@@ -5,19 +5,20 @@
 
 use alloc::vec::Vec;
 
+use crate::billing::payment::{Payments, Purpose, SplitChain, has_payment, split_chains};
+use crate::billing::totals::seconds_of;
 use crate::chain::LINKS_MAX;
 use crate::charge::{Charge, ChargeOn, Effect, Link};
 use crate::decision::{Decision, Reading, Refusal, Verdict};
-use crate::payment::{Payments, Purpose, SplitChain, has_payment, split_chains};
 use crate::table::Stamp;
 use crate::time::Now;
-use crate::totals::seconds_of;
 
 use super::amount::Amount;
 use super::part::ReservedPart;
 
-/// Lowers the amounts of a new reservation to the free units of its [split chains](crate::payment),
-/// as far as the client allows it. It has a part for each of its charges.
+/// Lowers the amounts of a new reservation to the free units of its
+/// [split chains](crate::billing::payment), as far as the client allows it. It has a part for each
+/// of its charges.
 pub(super) fn fit_chains(
     charges: &[Charge],
     parts: &[ReservedPart],

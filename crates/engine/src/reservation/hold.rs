@@ -1,4 +1,4 @@
-//! A reservation's side of its [hold](crate::holds) on one split chain or balance.
+//! A reservation's side of its [hold](crate::billing::holds) on one split chain or balance.
 //!
 //! For example, a caller reserves 500 tokens. [`Hold::open`] keeps other requests from using them,
 //! but books nothing. The call then uses 320, so [`Hold::settle`] drops the hold and books those
@@ -7,17 +7,17 @@
 use alloc::vec::Vec;
 
 use crate::allowance::Allowance;
+use crate::billing::holds::{CustomerId, HoldId, HoldTerms, Links};
+use crate::billing::payment::{Payments, SplitChain};
+use crate::billing::totals::seconds_of;
 use crate::charge::{Charge, Effect};
-use crate::holds::{CustomerId, HoldId, HoldTerms, Links};
-use crate::payment::{Payments, SplitChain};
 use crate::time::Now;
-use crate::totals::seconds_of;
 
 use super::amount::Amount;
 use super::step::{PaidLink, Terms};
 
-/// The estimate of a reservation on one [split chain](crate::payment) or balance. Its customer must
-/// be locked for each step.
+/// The estimate of a reservation on one [split chain](crate::billing::payment) or balance. Its
+/// customer must be locked for each step.
 #[derive(Clone, Debug)]
 pub(super) struct Hold {
     pub(super) id: HoldId,

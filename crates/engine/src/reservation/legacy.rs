@@ -7,16 +7,16 @@
 
 use alloc::vec::Vec;
 
+use crate::billing::holds::Links;
+use crate::billing::payment::{Payments, Positions, SplitChain, split_chains};
+use crate::billing::totals::seconds_of;
 use crate::charge::Charge;
-use crate::holds::Links;
-use crate::payment::{Payments, Positions, SplitChain, split_chains};
 use crate::time::Now;
-use crate::totals::seconds_of;
 
 use super::amount::Amount;
 use super::part::ReservedPart;
 
-/// The parts of one [split chain](crate::payment).
+/// The parts of one [split chain](crate::billing::payment).
 pub(super) struct ChargedChain {
     positions: Positions,
     links: Links,

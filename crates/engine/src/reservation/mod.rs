@@ -43,17 +43,17 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use super::billing::holds::{CustomerHolds, CustomerId};
+use super::billing::payment::{Payments, customer_of};
+use super::billing::totals::units_of_check;
 use super::charge::{Charge, ChargeOn, LimitId};
 use super::command::{Outcome, allowed_before};
 use super::decision::{Decision, Reading, Refusal, Verdict};
-use super::holds::{CustomerHolds, CustomerId};
 use super::key::{Key, KeySpace, Seed};
-use super::payment::{Payments, customer_of};
 use super::quota::{Quota, WINDOW_MIN};
 use super::session::{RequestId, Sessions};
 use super::table::{Pinned, Stamp};
 use super::time::{Nanos, Now, Timestamp};
-use super::totals::units_of_check;
 
 pub use amount::{Amount, Meter};
 use fit::{charge, fit_chains, fitted_charges};

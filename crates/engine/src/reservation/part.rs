@@ -1,13 +1,14 @@
 //! What a reservation was charged on each limit, and how that is corrected. [Split
-//! chains](crate::payment) and balances have [holds](crate::holds) instead, except in `legacy.rs`.
+//! chains](crate::billing::payment) and balances have [holds](crate::billing::holds) instead,
+//! except in `legacy.rs`.
 //!
 //! For example, a stream reserves 100 tokens, and later 50 more. It settles at 80. The refund of 70
 //! takes all 50 from the later charge, and 20 from the earlier one, as far as those still count.
 
 use alloc::vec::Vec;
 
+use crate::billing::credits::{Draw, OPEN_GRANTS_MAX};
 use crate::charge::{Charge, ChargeOn, Effect, PastCharge, Sharing};
-use crate::credits::{Draw, OPEN_GRANTS_MAX};
 use crate::decision::{Reading, Refusal};
 use crate::kinds::{CounterStorage, Fill};
 use crate::quota::Quota;
@@ -21,7 +22,7 @@ use super::step::Terms;
 pub(super) const REFUNDABLE_MAX: usize = 8;
 
 /// A part remembers this many of the first grants that have paid for it. The first
-/// [grants](crate::credits::Grant) to pay are also the first to expire.
+/// [grants](crate::billing::credits::Grant) to pay are also the first to expire.
 pub(super) const DRAWS_MAX: usize = 2 * OPEN_GRANTS_MAX;
 
 /// A *part* of a reservation: what it was charged on one limit.
@@ -47,7 +48,8 @@ impl ReservedPart {
         }
     }
 
-    /// Whether it is a link of a [split chain](crate::payment), which is settled as a whole.
+    /// Whether it is a link of a [split chain](crate::billing::payment), which is settled as a
+    /// whole.
     pub(super) fn is_split(&self) -> bool {
         self.charge.on.split_chain().is_some()
     }

@@ -6,16 +6,16 @@
 
 use alloc::vec::Vec;
 
+use crate::billing::holds::CustomerId;
+use crate::billing::payment::{Payments, customer_of, split_chains};
+use crate::billing::totals::{Span, seconds_of};
 use crate::charge::{Charge, ChargeOn, LimitId};
 use crate::decision::{Reading, Refusal, Verdict};
-use crate::holds::CustomerId;
 use crate::key::Key;
-use crate::payment::{Payments, customer_of, split_chains};
 use crate::permit::PermitId;
 use crate::quota::{Quota, UNITS_MAX};
 use crate::table::{Pinned, Stamp};
 use crate::time::{Nanos, Now, Timestamp};
-use crate::totals::{Span, seconds_of};
 
 use super::LIFE_MAX;
 use super::amount::Amount;
@@ -91,8 +91,8 @@ impl Reservation {
         });
     }
 
-    /// Turns the parts of its [split chains](crate::payment) into holds. `customers` has the
-    /// customer of each link.
+    /// Turns the parts of its [split chains](crate::billing::payment) into holds. `customers` has
+    /// the customer of each link.
     pub(super) fn open_holds(
         &mut self,
         customers: &[(Key, CustomerId)],
@@ -265,8 +265,8 @@ impl Reservation {
             .all(|(hold, units_max)| hold.terms.units(amounts) <= units_max)
     }
 
-    /// Leaves a [gap](crate::totals::Gap) for each limit with a quota of 0 on which units were
-    /// settled.
+    /// Leaves a [gap](crate::billing::totals::Gap) for each limit with a quota of 0 on which units
+    /// were settled.
     fn note_uncounted(&self, payments: &Payments<'_>, now: Now) {
         let to = seconds_of(now.calendar());
         let from = to.saturating_sub(now.time.since(self.began_at).as_secs_ceil() as u32);

@@ -7,17 +7,17 @@
 //! See also [draws].
 //!
 //! [reservations]: crate::reservation
-//! [draws]: crate::credits::Draw
+//! [draws]: crate::billing::credits::Draw
 
 use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use crate::billing::totals::{SeriesId, Window};
 use crate::charge::{Charge, LimitId};
 use crate::key::Key;
 use crate::time::Timestamp;
-use crate::totals::{SeriesId, Window};
 
 use super::record::Reservation;
 use super::step::ReservationId;
@@ -68,8 +68,8 @@ pub struct ReservedTotal {
     pub key: Key,
     /// Its window.
     pub window: Window,
-    /// Its [series](crate::totals::Series), if it is for a link of a hold. Such a total may not
-    /// exist yet.
+    /// Its [series](crate::billing::totals::Series), if it is for a link of a hold. Such a total
+    /// may not exist yet.
     pub series: Option<SeriesId>,
 }
 

@@ -5,13 +5,13 @@
 use alloc::vec::Vec;
 use core::fmt;
 
+use crate::billing::totals::SeriesId;
 use crate::charge::LimitId;
 use crate::decision::Reading;
 use crate::hex;
 use crate::key::Key;
 use crate::quota::UNITS_MAX;
 use crate::time::Nanos;
-use crate::totals::SeriesId;
 
 use super::amount::{Amount, Meter};
 use super::weights::{WeightedPart, Weights};
@@ -172,8 +172,8 @@ pub struct Receipt {
     pub granted: Vec<(Meter, u64)>,
     /// Time until the expiry. Zero unless the reservation is still open.
     pub expires_after: Nanos,
-    /// After a settlement, the links of [split chains](crate::payment) and the balances that have
-    /// paid for it.
+    /// After a settlement, the links of [split chains](crate::billing::payment) and the balances
+    /// that have paid for it.
     pub paid: Vec<PaidLink>,
 }
 
@@ -182,7 +182,7 @@ pub struct Receipt {
 pub struct PaidLink {
     /// The link.
     pub limit: LimitId,
-    /// Its [series](crate::totals::Series), which outlives a change of its name.
+    /// Its [series](crate::billing::totals::Series), which outlives a change of its name.
     pub series: SeriesId,
     /// The customer's key there.
     pub key: Key,

@@ -11,7 +11,7 @@
 //! stay distinct. A *try* is one sending of a request, and a *repeat* is a try that is allowed
 //! without a charge because an earlier one has paid. Every `Timestamp` is cluster time.
 //!
-//! [adjustment]: crate::adjustment
+//! [adjustment]: crate::billing::adjustment
 
 mod saved;
 
@@ -19,8 +19,8 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-use crate::adjustment::Adjusted;
 use crate::allowance::{Allowance, TotalsHeadroom};
+use crate::billing::adjustment::Adjusted;
 use crate::chain::Payers;
 use crate::charge::Charge;
 use crate::time::{Nanos, Timestamp};

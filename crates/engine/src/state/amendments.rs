@@ -6,27 +6,27 @@
 //! See also [chains].
 //!
 //! [reports]: crate::charge::ChargeOn::Report
-//! [adjustments]: crate::adjustment
-//! [totals]: crate::totals::Total
+//! [adjustments]: crate::billing::adjustment
+//! [totals]: crate::billing::totals::Total
 //! [chains]: crate::chain
 
 use alloc::vec::Vec;
 use core::num::NonZeroU32;
 
-use crate::adjustment::Adjusted;
 use crate::allowance::Allowance;
-use crate::billing::signed;
+use crate::billing::adjustment::Adjusted;
+use crate::billing::payment::{has_payment, refund_groups};
+use crate::billing::totals::{Window, seconds_of};
+use crate::billing::totals_store::signed;
 use crate::charge::{Amend, Charge, Link};
 use crate::command::{Outcome, allowed_before};
 use crate::decision::Refusal;
 use crate::group::Details;
 use crate::kinds::{CounterStorage, finite};
-use crate::payment::{has_payment, refund_groups};
 use crate::reservation::Step;
 use crate::session::{RequestId, SessionError, TextId};
 use crate::table::{Pinned, Stamp};
 use crate::time::{Nanos, Now, WindowTime};
-use crate::totals::{Window, seconds_of};
 
 use super::payments::are_balances;
 use super::{State, denied_past_use, lock};

@@ -4,15 +4,15 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use crate::credits::{Credits, SavedCredits};
-use crate::holds::SavedHolds;
+use crate::billing::credits::{Credits, SavedCredits};
+use crate::billing::holds::SavedHolds;
+use crate::billing::totals::SavedTotals;
 use crate::memory::Registry;
 use crate::reservation::{Reservations, SavedReservations};
 use crate::session::{SavedSession, SavedTextIds, Sessions};
 use crate::store::Store;
 use crate::table::{PreparedSnapshot, Snapshot, Table};
 use crate::time::{Now, UtcTime};
-use crate::totals::SavedTotals;
 
 use super::skips::Skips;
 use super::{State, lock};
@@ -31,7 +31,7 @@ pub struct Saved {
     pub reservations: SavedReservations,
     /// The prepaid balances.
     pub credits: SavedCredits,
-    /// What the reservations hold of [split chains](crate::payment) and balances.
+    /// What the reservations hold of [split chains](crate::billing::payment) and balances.
     pub holds: SavedHolds,
     /// The keys of Redis clients.
     pub store: Store,

@@ -3,12 +3,12 @@
 
 use alloc::sync::Arc;
 
-use crate::credits::SavedCredits;
-use crate::holds::SavedHolds;
+use crate::billing::credits::SavedCredits;
+use crate::billing::holds::SavedHolds;
+use crate::billing::totals::SavedTotals;
 use crate::store::Store;
 use crate::table::{PreparedSnapshot, Snapshot, Table};
 use crate::time::Now;
-use crate::totals::SavedTotals;
 
 use super::{State, lock};
 

@@ -26,7 +26,7 @@
 //! It uses 500 + 2 * 100 = 700 MB. If the limits have 90 MB of unused reserves, 40 MB fit on top
 //! and 50 MB are kept back. So new counters outside a reserve are refused above 800 - 50 = 750 MB.
 //!
-//! [totals]: crate::totals::Total
+//! [totals]: crate::billing::totals::Total
 
 mod legacy;
 mod money;

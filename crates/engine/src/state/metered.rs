@@ -7,7 +7,7 @@
 use alloc::boxed::Box;
 use core::ops::{Deref, DerefMut};
 
-use crate::credits::Credits;
+use crate::billing::credits::Credits;
 use crate::reservation::Reservations;
 use crate::session::Sessions;
 use crate::store::Store;

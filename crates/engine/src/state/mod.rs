@@ -2,15 +2,15 @@
 //!
 //! A single node, Raft, the simulation, `log inspect` and the tests in policies all use the same
 //! four methods: [`State::apply`], [`State::capture`], [`State::restore`] and [`State::hash`]. A
-//! check may go straight to the table only if it has no id and no [payment](crate::payment), and
-//! [`State::has_margins`] is false.
+//! check may go straight to the table only if it has no id and no
+//! [payment](crate::billing::payment), and [`State::has_margins`] is false.
 //!
 //! A command locks only the parts that it needs, in the order of the fields of [`State`]. No other
 //! lock is taken meanwhile but the clock's, so callers may hold theirs.
 //!
 //! See also [totals] and [shares].
 //!
-//! [totals]: crate::totals::Total
+//! [totals]: crate::billing::totals::Total
 //! [shares]: crate::memory::Share
 
 mod amendments;
@@ -36,14 +36,16 @@ use alloc::sync::Arc;
 use core::ops::{Deref, DerefMut};
 
 use super::allowance::Allowance;
+use super::billing::credits::{Books, Credits, SavedCredits};
+use super::billing::payment::has_payment;
+use super::billing::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
+use super::billing::totals_store::Totals;
 use super::charge::Charge;
 use super::command::{Command, Outcome};
-use super::credits::{Books, Credits, SavedCredits};
 use super::decision::{Decision, Refusal, Verdict};
 use super::group::{ALLOWANCE_INDEXES, Details, Group, Operands, Outcomes};
 use super::key::Seed;
 use super::memory::{ShareholderCommand, Waits};
-use super::payment::has_payment;
 use super::reservation::{Reservations, Step};
 use super::session::{RequestId, Sessions};
 use super::store::effects::Record;
@@ -51,12 +53,10 @@ use super::store::{Call, Store};
 use super::sync::{ArcSwap, Mutex, SwapGuard};
 use super::table::{Lookahead, Pinned, Stamp, Table};
 use super::time::Now;
-use super::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
 use headroom::Budget;
 use metered::{Lock, Metered};
 use shareholders::Shareholders;
 
-pub use super::billing::Totals;
 pub use contents::{Capture, Contents, Saved};
 pub use hash::PendingHash;
 pub use skips::{Skip, Skips};

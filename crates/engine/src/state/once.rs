@@ -7,17 +7,17 @@
 use alloc::vec::Vec;
 
 use crate::allowance::Allowance;
+use crate::billing::payment::{Payments, has_payment};
+use crate::billing::totals::seconds_of;
 use crate::charge::Charge;
 use crate::command::{Outcome, allowed_before};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::group::Details;
-use crate::payment::{Payments, has_payment};
 use crate::permit::{Permit, PermitId};
 use crate::quota::Quota;
 use crate::session::{Done, GivenPermit, IdStats, RequestId, SessionError, Sessions, TextId};
 use crate::table::{Pinned, Stamp};
 use crate::time::{Now, Timestamp};
-use crate::totals::seconds_of;
 
 use super::metered::MeteredGuard;
 use super::{State, denied_past_use, lock};

@@ -1,5 +1,5 @@
-//! Applies commands that have [payments](crate::payment), which the table of counters cannot decide
-//! by itself. Each command locks only its own customers.
+//! Applies commands that have [payments](crate::billing::payment), which the table of counters
+//! cannot decide by itself. Each command locks only its own customers.
 //!
 //! For example, a check costs 10, the plan has 3 left and the balance 50. The plan pays 3 and the
 //! balance 7. The table gets only plain charges, with the cost divided: here 3 on the plan. A
@@ -13,24 +13,24 @@ use alloc::borrow::Cow;
 use alloc::vec::Vec;
 use core::ops::DerefMut;
 
-use crate::adjustment::Adjusted;
 use crate::allowance::Allowance;
-use crate::billing::signed;
-use crate::charge::{Amend, CHARGES_MAX, Charge};
-use crate::command::Outcome;
-use crate::credits::Credits;
-use crate::decision::{Decision, Reading, Refusal};
-use crate::group::Details;
-use crate::holds::CustomerId;
-use crate::key::Key;
-use crate::kinds::CounterStorage;
-use crate::payment::{
+use crate::billing::adjustment::Adjusted;
+use crate::billing::credits::Credits;
+use crate::billing::holds::CustomerId;
+use crate::billing::payment::{
     Division, Payments, Purpose, SplitChain, Statement, customer_of, has_payment, refund_groups,
 };
+use crate::billing::totals::SeriesId;
+use crate::billing::totals_store::signed;
+use crate::charge::{Amend, CHARGES_MAX, Charge};
+use crate::command::Outcome;
+use crate::decision::{Decision, Reading, Refusal};
+use crate::group::Details;
+use crate::key::Key;
+use crate::kinds::CounterStorage;
 use crate::quota::Kind;
 use crate::table::{Pinned, Stamp};
 use crate::time::Now;
-use crate::totals::SeriesId;
 
 use super::{State, lock};
 
@@ -40,8 +40,8 @@ impl State {
         lock(&self.credits)
     }
 
-    /// Whether reservations make [holds](crate::holds). In a cluster they begin once all members
-    /// know them, together with all else that data format 7 stores.
+    /// Whether reservations make [holds](crate::billing::holds). In a cluster they begin once all
+    /// members know them, together with all else that data format 7 stores.
     #[inline]
     pub fn have_holds_begun(&self) -> bool {
         self.books.holds.have_begun()
@@ -63,7 +63,7 @@ impl State {
         self.payments_of(customer, pinned).held(now).of(link.key, now)
     }
 
-    /// The statement of a balance, if its key has had a [grant](crate::credits::Grant).
+    /// The statement of a balance, if its key has had a [grant](crate::billing::credits::Grant).
     pub fn statement(&self, series: SeriesId, key: Key, now: Now) -> Option<Statement> {
         self.payments_of(CustomerId::of(series, key), &self.table().pin()).statement(key, now)
     }
@@ -206,8 +206,8 @@ impl State {
         Ok(changed)
     }
 
-    /// Amends one [split chain](crate::payment). Returns an entry for each link that has changed,
-    /// or for all links if none has.
+    /// Amends one [split chain](crate::billing::payment). Returns an entry for each link that has
+    /// changed, or for all links if none has.
     fn amend_chain(
         &self,
         links: Vec<Charge>,

@@ -12,6 +12,7 @@ use alloc::vec::Vec;
 use core::ops::Deref;
 
 use crate::allowance::Allowance;
+use crate::billing::payment::has_payment;
 use crate::charge::{Amend, Charge, LimitId};
 use crate::command::{Command, Outcome};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
@@ -19,7 +20,6 @@ use crate::group::{Details, Operands};
 use crate::memory::{
     Bound, Margins, Passage, Registry, ShareholderCommand, ShareholderId, StepOutcome, Taking,
 };
-use crate::payment::has_payment;
 use crate::sync::{ArcSwap, AtomicBool, AtomicU64, Mutex, Ordering};
 use crate::table::{LIMITS_MAX, Pinned, Stamp};
 use crate::time::Now;

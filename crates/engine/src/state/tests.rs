@@ -87,11 +87,11 @@ fn a_hash_ignores_later_changes_and_notices_one_unit_among_many_counters() {
 
 #[test]
 fn a_mass_expiry_takes_small_steps_and_loses_no_fall() {
-    use crate::credits::{NewGrant, Order};
+    use crate::billing::credits::{NewGrant, Order};
 
     const CUSTOMERS: u64 = 17_000;
     let state = State::new(9, &SEED);
-    let series = crate::totals::SeriesId(1);
+    let series = crate::billing::totals::SeriesId(1);
     state.credits().watch([(series, 0)].into());
     for number in 0..CUSTOMERS {
         let grant = NewGrant {

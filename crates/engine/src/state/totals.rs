@@ -5,16 +5,16 @@
 //! only reservations that were made on Monday can change the total. It is *final* once those are
 //! gone too.
 //!
-//! [totals]: crate::totals::Total
+//! [totals]: crate::billing::totals::Total
 //! [reservation]: crate::reservation
 
 use alloc::collections::BTreeMap;
 
+use crate::billing::totals::{SavedTotals, Series, Window, seconds_of};
 use crate::key::Key;
 use crate::reservation::ReservedTotal;
 use crate::state::State;
 use crate::time::{Now, Timestamp};
-use crate::totals::{SavedTotals, Series, Window, seconds_of};
 
 /// Seconds since 1970, by [`Now::calendar`].
 type CalendarSecond = u32;

@@ -4,9 +4,9 @@
 //! [`State::sweep`] only frees memory, so each node calls it when it likes.
 
 use crate::allowance::Allowance;
+use crate::billing::totals::seconds_of;
 use crate::table::{Stamp, SweepCursor};
 use crate::time::Now;
-use crate::totals::seconds_of;
 
 use super::{State, lock};
 
@@ -28,8 +28,8 @@ const SWEEP_PAGES: usize = 8;
 
 impl State {
     /// Ends [write-offs](crate::memory), request ids, reservations and totals that are due. It may
-    /// leave some for the next call, and returns whether [grants](crate::credits::Grant) are among
-    /// those: their notices should not wait.
+    /// leave some for the next call, and returns whether [grants](crate::billing::credits::Grant)
+    /// are among those: their notices should not wait.
     pub fn expire<F: FnMut() -> Now>(&self, stamp: &mut Stamp<F>) -> bool {
         self.table().reach(stamp.now());
         self.shareholders.expire(stamp.now());

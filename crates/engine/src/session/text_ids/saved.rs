@@ -9,7 +9,7 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use crate::adjustment::Adjusted;
+use crate::billing::adjustment::Adjusted;
 use crate::chain::Payers;
 use crate::fields::{put_numbers, take, take_flag, take_list, take_number, take_word};
 use crate::page::Page;

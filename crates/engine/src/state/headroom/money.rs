@@ -1,5 +1,5 @@
-//! Keeps memory free for *money*: [totals](crate::totals), [grants](crate::credits::Grant) and
-//! operators' changes. They are refused last.
+//! Keeps memory free for *money*: [totals](crate::billing::totals),
+//! [grants](crate::billing::credits::Grant) and operators' changes. They are refused last.
 //!
 //! Callers can *flood* the memory with counters, request ids and Redis keys, by making up keys. All
 //! of those stop early enough to leave the *claim* free: enough memory for the totals to double,
@@ -12,15 +12,15 @@
 //! | 100 % | overrides, one of which may stop the flood |
 
 use crate::allowance::{Allowance, TotalsHeadroom};
+use crate::billing::credits::Balance;
+use crate::billing::totals::{ApiMemory, Customer, Window, seconds_of};
 use crate::chain::are_linked;
 use crate::charge::{Amend, Charge};
 use crate::command::Command;
-use crate::credits::Balance;
 use crate::decision::Refusal;
 use crate::state::State;
 use crate::sync::Ordering;
 use crate::time::Now;
-use crate::totals::{ApiMemory, Customer, Window, seconds_of};
 
 use super::{Demand, HEAP_COPIES, Headroom, KNOWN_PERCENT, REPLICA_TABLE_COPIES};
 
@@ -75,7 +75,7 @@ impl CustomerSize {
 
 impl State {
     /// Counts what must stay free for money. Call it when the
-    /// [kept limits](crate::totals::KeptLimit) have changed.
+    /// [kept limits](crate::billing::totals::KeptLimit) have changed.
     pub fn settle_claim(&self) {
         let budget = &self.budget;
         let allowance = Allowance { max: budget.max(), ..Allowance::default() };
@@ -157,8 +157,9 @@ impl Headroom<'_> {
             && self.is_known(charge, charges)
     }
 
-    /// What a new total takes, if a charge needs one on a strict limit (`billing/strict.rs`). A
-    /// customer who has a total in this window gets those of the whole chain.
+    /// What a new total takes, if a charge needs one on a strict limit
+    /// (`billing/totals_store/mod.rs`). A customer who has a total in this window gets those of the
+    /// whole chain.
     ///
     /// # Errors
     /// There is no memory for it.

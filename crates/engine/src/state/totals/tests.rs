@@ -5,6 +5,11 @@ use alloc::vec::Vec;
 use proptest::prelude::*;
 
 use crate::allowance::{Allowance, TotalsHeadroom};
+use crate::billing::totals::{
+    Cause, Customer, FINAL_AFTER, Gap, Gaps, KeptLimit, Note, PAGES, SavedTotals, Series, SeriesId,
+    Span, Total, Window, seconds_of,
+};
+use crate::billing::totals_store::Totals;
 use crate::charge::{Amend, Charge, LimitId};
 use crate::group::{ALLOWANCE_INDEXES, Command, Details, Group, Operands, Outcome, Outcomes};
 use crate::key::{Key, Seed};
@@ -12,13 +17,9 @@ use crate::kinds::{Boundaries, Period};
 use crate::quota::Quota;
 use crate::reservation::{Amount, Meter, Step, Terms, Unsettled};
 use crate::session::{RequestId, SessionError, TextId};
-use crate::state::{State, Totals, lock};
+use crate::state::{State, lock};
 use crate::table::Stamp;
 use crate::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
-use crate::totals::{
-    Cause, Customer, FINAL_AFTER, Gap, Gaps, KeptLimit, Note, PAGES, SavedTotals, Series, SeriesId,
-    Span, Total, Window, seconds_of,
-};
 
 mod directions;
 mod write_offs;

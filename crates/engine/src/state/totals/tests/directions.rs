@@ -2,7 +2,7 @@
 
 use alloc::collections::BTreeMap;
 
-use crate::totals::{Concerned, Direction, UNLISTED_KEEP};
+use crate::billing::totals::{Concerned, Direction, UNLISTED_KEEP};
 
 use super::*;
 

@@ -3,9 +3,9 @@
 
 use alloc::collections::VecDeque;
 
+use crate::billing::totals::time_of;
 use crate::memory::{Lease, Share, ShareholderId, ShareholderStep};
 use crate::state::Contents;
-use crate::totals::time_of;
 
 use super::*;
 

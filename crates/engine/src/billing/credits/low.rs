@@ -1,0 +1,89 @@
+//! Notices when a [`Balance`] becomes low, and queues a [`Fall`] for it. A balance falls only once,
+//! until a grant lifts it above its level again.
+
+use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use crate::billing::totals::SeriesId;
+use crate::key::Key;
+use crate::sync::{ArcSwap, AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
+
+use super::balance::Balance;
+
+/// So many falls can wait to be taken, and one more for each
+/// [grant](crate::billing::credits::Grant).
+pub(super) const SPARE_FALLS: usize = 16_384;
+
+/// A balance that has fallen to the level at which its limit counts it as low.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fall {
+    /// The limit.
+    pub series: SeriesId,
+    /// The customer.
+    pub key: Key,
+    /// How many grants the customer has had. No two falls of a key have the same number.
+    pub grants: u32,
+    /// The units that were left after the fall.
+    pub balance: i64,
+    /// The second of the fall.
+    pub at: u32,
+}
+
+/// The falls since somebody last took them. Each replica finds the same ones.
+#[derive(Debug, Default)]
+pub struct Falls {
+    /// The falls, the oldest first.
+    pub all: Vec<Fall>,
+    /// How many further falls did not fit into the list.
+    pub dropped: u64,
+}
+
+#[derive(Default)]
+pub(super) struct LowWatch {
+    levels: ArcSwap<BTreeMap<SeriesId, u64>>,
+    falls: Mutex<Falls>,
+    /// Relaxed: it is read by itself.
+    falls_max: AtomicU64,
+}
+
+impl LowWatch {
+    pub(super) fn set_levels(&self, levels: BTreeMap<SeriesId, u64>) {
+        self.levels.store(Arc::new(levels));
+    }
+
+    pub(super) fn set_falls_max(&self, falls_max: usize) {
+        self.falls_max.store(falls_max as u64, Ordering::Relaxed);
+    }
+
+    pub(super) fn falls(&self) -> MutexGuard<'_, Falls> {
+        self.falls.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn is_low(&self, balance: &Balance, now: u32) -> bool {
+        let level = self.levels.load().get(&balance.series).copied();
+        level.is_some_and(|level| balance.running(now).balance <= level.cast_signed())
+    }
+
+    /// Records a fall if the balance has just become low.
+    pub(super) fn look_at(&self, key: Key, balance: &mut Balance, now: u32) {
+        let has_fallen_before = balance.is_low;
+        if has_fallen_before || balance.is_tombstone() || !self.is_low(balance, now) {
+            return;
+        }
+
+        balance.is_low = true;
+        let mut falls = self.falls();
+        if falls.all.len() >= SPARE_FALLS.max(self.falls_max.load(Ordering::Relaxed) as usize) {
+            falls.dropped += 1;
+            return;
+        }
+        falls.all.push(Fall {
+            series: balance.series,
+            key,
+            grants: balance.next_number,
+            balance: balance.running(now).balance,
+            at: now,
+        });
+    }
+}

@@ -1,0 +1,170 @@
+//! How the APIs share the memory for [totals].
+//!
+//! Each API that keeps totals has a [reserve](crate::state::headroom), which nothing else can take.
+//! Beyond that it may have what the others leave, while the memory as a whole is not full.
+//! *Strangers* are keys with neither totals nor a recorded account. They get only a part of either,
+//! so that a flood of made-up keys leaves capacity for the [customers] of its own API too.
+//!
+//! For example, a state of at most 800 MB has 200 MB for totals: they get half, and each byte
+//! counts twice. With two APIs, each has a reserve of 25 MB. While one stays within its reserve,
+//! the other may take 175 MB, and gives totals to strangers until it has 140 MB.
+//!
+//! [totals]: crate::billing::totals::Total
+//! [customers]: crate::billing::totals::Customer
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+use crate::allowance::{Allowance, TotalsHeadroom};
+
+use super::{SavedTotals, SeriesId};
+
+/// The part of the state's maximum that all totals may take. The rest stays for counters.
+const TOTALS_PERCENT: u64 = 50;
+
+/// All reserves together are the memory for totals divided by this.
+const RESERVES_DIVISOR: u64 = 4;
+
+/// The part of an API's capacity up to which strangers get totals.
+const STRANGERS_PERCENT: u64 = 80;
+/// No API is near its capacity while totals take less than their memory divided by this.
+const AMPLE_DIVISOR: u64 = 3;
+
+/// The memory of one API's totals, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ApiMemory {
+    /// What the API's totals take now.
+    pub used: u64,
+    /// What the API can have, whatever the others take.
+    pub reserve: u64,
+    /// The API's capacity: what the other APIs leave it, and at least its reserve.
+    pub most: u64,
+}
+
+impl ApiMemory {
+    /// The memory for the totals of all APIs.
+    pub fn of_all(allowance: &Allowance) -> u64 {
+        allowance.part(TOTALS_PERCENT)
+    }
+
+    /// Strangers get totals while the API uses fewer bytes than this. `memory` is how full the
+    /// memory as a whole is.
+    pub fn for_strangers(&self, memory: TotalsHeadroom) -> u64 {
+        let capacity = if memory == TotalsHeadroom::Any { self.most } else { self.reserve };
+        capacity / 100 * STRANGERS_PERCENT
+    }
+
+    /// What floods must leave free for the API: its unused reserve, or enough for its totals to
+    /// double. Then each customer can get its next total, or a first one on another limit.
+    pub fn claim(&self) -> u64 {
+        let wanted = self.reserve.max(self.used.saturating_mul(2));
+        wanted.min(self.most).saturating_sub(self.used)
+    }
+
+    /// Which new totals the API has capacity for.
+    pub fn left(&self, memory: TotalsHeadroom) -> TotalsHeadroom {
+        let for_known = if memory == TotalsHeadroom::None { self.reserve } else { self.most };
+        if self.used < self.for_strangers(memory) {
+            TotalsHeadroom::Any
+        } else if self.used < for_known {
+            TotalsHeadroom::Known
+        } else {
+            TotalsHeadroom::None
+        }
+    }
+}
+
+/// The bytes of all series, summed up by API. It derives from the
+/// [series](crate::billing::totals::Series), and is not stored.
+#[derive(Clone, Debug, Default)]
+pub struct ApiSums {
+    /// For each series of an API that still keeps totals, the index of that API in `used`.
+    api_of: BTreeMap<SeriesId, usize>,
+    used: Vec<u64>,
+    of_former_apis: u64,
+}
+
+impl ApiSums {
+    fn of(totals: &SavedTotals) -> Self {
+        let mut indexes = BTreeMap::new();
+        for series in totals.series.values().filter(|series| series.ended_at.is_none()) {
+            let next = indexes.len();
+            indexes.entry(&series.api).or_insert(next);
+        }
+
+        let mut sums = Self { used: vec![0; indexes.len()], ..Self::default() };
+        for (id, series) in &totals.series {
+            sums.api_of.extend(indexes.get(&series.api).map(|index| (*id, *index)));
+            sums.add(*id, series.bytes.cast_signed());
+        }
+        sums
+    }
+
+    fn add(&mut self, series: SeriesId, difference: i64) {
+        let sum = match self.api_of.get(&series) {
+            Some(index) => &mut self.used[*index],
+            None => &mut self.of_former_apis,
+        };
+        *sum = sum.saturating_add_signed(difference);
+    }
+
+    /// Divides the memory, and returns a function from a series to the memory of its API.
+    fn divide(&self, allowance: &Allowance) -> impl Fn(SeriesId) -> Option<ApiMemory> {
+        let capacity = ApiMemory::of_all(allowance);
+        let reserve = capacity / RESERVES_DIVISOR / self.used.len().max(1) as u64;
+        let mut taken = self.of_former_apis;
+        for used in &self.used {
+            taken += reserve.max(*used);
+        }
+
+        move |series| {
+            let used = self.used[*self.api_of.get(&series)?];
+            let of_others = taken - reserve.max(used);
+            Some(ApiMemory { used, reserve, most: capacity.saturating_sub(of_others).max(reserve) })
+        }
+    }
+}
+
+impl SavedTotals {
+    /// Notes that the customers of a series have grown or shrunk.
+    pub(crate) fn count_bytes(&mut self, id: SeriesId, difference: i64) {
+        let Some(series) = self.series.get_mut(&id) else { return };
+        let before = series.bytes;
+        series.bytes = before.saturating_add_signed(difference);
+        if let Some(sums) = &mut self.api_sums {
+            sums.add(id, series.bytes.cast_signed() - before.cast_signed());
+        }
+    }
+
+    /// The memory of each API that keeps totals, by its name.
+    pub fn memory_by_api(&self, allowance: &Allowance) -> BTreeMap<&str, ApiMemory> {
+        let sums = ApiSums::of(self);
+        debug_assert!(
+            self.api_sums.as_ref().is_none_or(|running| running.used == sums.used),
+            "the running sums follow the series"
+        );
+        let memory_of = sums.divide(allowance);
+        self.series
+            .iter()
+            .filter_map(|(id, series)| Some((&*series.api, memory_of(*id)?)))
+            .collect()
+    }
+
+    /// The memory of the API of a series, if that API keeps totals.
+    pub(crate) fn memory_of(
+        &mut self,
+        series: SeriesId,
+        allowance: &Allowance,
+    ) -> Option<ApiMemory> {
+        if self.api_sums.is_none() {
+            self.api_sums = Some(ApiSums::of(self));
+        }
+        self.api_sums.as_ref()?.divide(allowance)(series)
+    }
+}
+
+/// Whether every API is far from its capacity, given the bytes that all totals take.
+pub fn has_capacity_everywhere(bytes: u64, allowance: &Allowance) -> bool {
+    allowance.totals == TotalsHeadroom::Any
+        && bytes < allowance.part(TOTALS_PERCENT) / AMPLE_DIVISOR
+}
