@@ -67,7 +67,7 @@ pub mod state;
 pub mod local;
 
 #[cfg(not(table_model))]
-mod legacy;
+mod metered;
 
 pub mod hex;
 

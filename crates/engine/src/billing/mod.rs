@@ -1,7 +1,7 @@
 //! Billing: usage totals, prepaid credits, holds, and payments that split a cost.
 //!
 //! A plain rate-limit check needs none of this, so a reader who follows one can skip this
-//! directory.
+//! directory. The [state](crate::state) reaches billing only through [`Billing`], so start there.
 //!
 //! | module | contents |
 //! | --- | --- |
@@ -11,9 +11,13 @@
 //! | [`totals_store`] | the store of all totals, and the rules that update them |
 //! | [`credits`] | prepaid balances and their grants |
 //! | [`payment`] | the division of a cost among the links of a chain and a balance |
+//! | [`finality`] | which totals can no longer change |
 //!
 //! [`chain`](crate::chain) is outside this directory because the table of counters chooses among a
 //! chain's links, and the table must not depend on billing.
+
+#[cfg(not(table_model))]
+mod interface;
 
 pub mod totals;
 
@@ -30,3 +34,17 @@ pub mod credits;
 
 #[cfg(not(table_model))]
 pub mod payment;
+
+#[cfg(not(table_model))]
+pub mod finality;
+
+#[cfg(not(table_model))]
+mod legacy;
+
+#[cfg(all(test, not(table_model)))]
+mod tests;
+
+#[cfg(not(table_model))]
+pub use interface::Billing;
+#[cfg(not(table_model))]
+pub(crate) use interface::{AmendContext, RestoredBalances, SavedBilling, are_balances};

@@ -60,7 +60,7 @@ use fit::{charge, fit_chains, fitted_charges};
 use part::ReservedPart;
 pub use record::Reservation;
 use record::is_calendar;
-pub use saved::{ReservedTotal, SavedReservations};
+pub use saved::SavedReservations;
 pub use step::{
     METERS_MAX, PaidLink, Receipt, ReservationId, ReservationState, Step, Terms, Unsettled,
 };

@@ -14,7 +14,8 @@ use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use crate::billing::totals::{SeriesId, Window};
+use crate::billing::finality::ReservedTotal;
+use crate::billing::totals::Window;
 use crate::charge::{Charge, LimitId};
 use crate::key::Key;
 use crate::time::Timestamp;
@@ -59,18 +60,6 @@ pub struct SavedReservations {
     /// The number of the last note about the clock.
     clock_note: u64,
     pub(super) sums: Sums,
-}
-
-/// A total that waits for a reservation.
-#[derive(Clone, Copy)]
-pub struct ReservedTotal {
-    /// Its customer.
-    pub key: Key,
-    /// Its window.
-    pub window: Window,
-    /// Its [series](crate::billing::totals::Series), if it is for a link of a hold. Such a total
-    /// may not exist yet.
-    pub series: Option<SeriesId>,
 }
 
 /// A key on which reservations have parts or holds.

@@ -13,22 +13,20 @@
 use alloc::vec::Vec;
 use core::num::NonZeroU32;
 
-use crate::allowance::Allowance;
 use crate::billing::adjustment::Adjusted;
-use crate::billing::payment::{has_payment, refund_groups};
-use crate::billing::totals::{Window, seconds_of};
+use crate::billing::payment::has_payment;
 use crate::billing::totals_store::signed;
-use crate::charge::{Amend, Charge, Link};
+use crate::billing::{AmendContext, are_balances};
+use crate::charge::{Amend, Charge};
 use crate::command::{Outcome, allowed_before};
 use crate::decision::Refusal;
 use crate::group::Details;
-use crate::kinds::{CounterStorage, finite};
+use crate::kinds::CounterStorage;
 use crate::reservation::Step;
 use crate::session::{RequestId, SessionError, TextId};
 use crate::table::{Pinned, Stamp};
-use crate::time::{Nanos, Now, WindowTime};
+use crate::time::{Nanos, Now};
 
-use super::payments::are_balances;
 use super::{State, denied_past_use, lock};
 
 impl State {
@@ -84,30 +82,42 @@ impl State {
         stamp: &mut Stamp<F>,
         details: &mut Details,
     ) -> Outcome {
+        let Details { readings, adjusted, allowance, .. } = details;
+        let context = &mut AmendContext { pinned, allowance, readings, adjusted };
         let amended = match amend {
-            Amend::Late(admitted) if self.totals.follows_chains_in_late_charges() => {
-                self.charge_late(charges, admitted, pinned, stamp.now(), details)
+            Amend::Late(admitted) if self.billing.follows_chains_in_late_charges() => {
+                self.billing.charge_late(charges, admitted, stamp.now(), context)
             }
             Amend::Set(_) if are_balances(charges) => Err(Refusal::BalanceCannotBeSet),
             _ if has_payment(charges) && !matches!(amend, Amend::Set(_)) => {
-                self.amend_payments(charges, amend, pinned, stamp.renew(), details)
+                let now = stamp.renew();
+                let skipped = || self.skipped_for(amend, now);
+                self.billing.amend_payments(
+                    charges,
+                    amend,
+                    now,
+                    context,
+                    skipped,
+                    |plain, context| {
+                        self.change_counters(plain, amend, &mut Stamp::at(now), context)
+                    },
+                )
             }
-            _ => self.change_counters(charges, amend, pinned, stamp, details),
+            _ => self.change_counters(charges, amend, stamp, context),
         };
         amended.map_or_else(Outcome::Refused, Outcome::Amended)
     }
 
     /// Amends counters in the table, and books the change in their totals. Returns how many
     /// counters it has amended.
-    pub(super) fn change_counters<F: FnMut() -> Now>(
+    fn change_counters<F: FnMut() -> Now>(
         &self,
         charges: &[Charge],
         amend: Amend,
-        pinned: &Pinned<'_>,
         stamp: &mut Stamp<F>,
-        details: &mut Details,
+        context: &mut AmendContext<'_>,
     ) -> Result<usize, Refusal> {
-        let Details { readings, adjusted, allowance, .. } = details;
+        let AmendContext { pinned, allowance, readings, adjusted } = context;
 
         // No reservation may be refunded between the two steps of a set.
         let locked_for_set = matches!(amend, Amend::Set(_)).then(|| lock(&self.reservations));
@@ -120,14 +130,10 @@ impl State {
         }
 
         // Only the charges whose counters have units have readings.
-        let mut changes = before.iter().zip(&*readings);
+        let mut changes = before.iter().zip(readings.iter());
         for charge in charges {
-            let total = if self.totals.is_in_use() {
-                self.totals.count_amendment(charge, amend, skipped(now), now, allowance)
-            } else {
-                None
-            };
-            self.totals.note_refund(charge, total);
+            let total =
+                self.billing.record_amendment(charge, amend, || skipped(now), now, allowance);
 
             let has_units =
                 matches!(charge.quota.storage(), CounterStorage::Numbers | CounterStorage::Ring);
@@ -146,89 +152,9 @@ impl State {
     }
 
     /// How far wall time has skipped since the charge of a refund.
-    pub(super) fn skipped_for(&self, amend: Amend, now: Now) -> Nanos {
+    fn skipped_for(&self, amend: Amend, now: Now) -> Nanos {
         let Amend::Refund { charged_at, .. } = amend else { return Nanos::ZERO };
         self.skips().since(charged_at, now)
-    }
-
-    /// Charges what a node has admitted by itself. A later link of a chain pays only what still
-    /// fits it. The rest goes to the totals of the first link, which comes with a cost of 0.
-    #[inline(never)]
-    fn charge_late(
-        &self,
-        charges: &[Charge],
-        admitted: WindowTime,
-        pinned: &Pinned<'_>,
-        now: Now,
-        details: &mut Details,
-    ) -> Result<usize, Refusal> {
-        let mut billed = charges.to_vec();
-        for charge in &mut billed {
-            let Some(Link { chain, rank, .. }) = charge.on.link() else { continue };
-            let is_later_link = |other: &&Charge| {
-                other.on.link().is_some_and(|link| link.chain == chain && link.rank > 0)
-            };
-
-            let mut excess = 0;
-            for payer in charges.iter().filter(is_later_link) {
-                let left = self.left_for(payer, admitted, pinned, now)?;
-                let beyond = payer.cost.saturating_sub(left);
-                if charge.on.split_chain().is_none() {
-                    // The payers are the windows of one link.
-                    excess = beyond.max(excess);
-                } else if rank == 0 || payer.on == charge.on {
-                    excess = beyond.saturating_add(excess);
-                }
-                if rank == 0 && Window::first(charge).is_none() {
-                    // A quota of 0 has no windows of its own.
-                    charge.quota = payer.quota;
-                }
-            }
-
-            charge.cost = if rank == 0 { excess } else { charge.cost.saturating_sub(excess) };
-        }
-
-        // A counter takes the units only while their window runs. The totals take them in any case.
-        let second = seconds_of(admitted.calendar);
-        let mut counted = Vec::new();
-        for charge in &billed {
-            if charge.on.link().is_none_or(|link| link.rank > 0) {
-                let cost = if is_running(charge, admitted, now) { charge.cost } else { 0 };
-                let used = pinned.read(charge, now).ok().and_then(|fill| fill.used());
-                let unreturned =
-                    used.map_or(0, |used| self.totals.unreturned(charge, second, used));
-                counted.push(Charge { cost: cost.saturating_sub(unreturned), ..*charge });
-            }
-        }
-        let amend = Amend::Late(admitted);
-        let (counters, _) =
-            pinned.amend(&counted, amend, &mut Stamp::at(now), &mut details.readings)?;
-
-        let allowance = Allowance { may_be_for_account: true, ..details.allowance };
-        if self.totals.is_in_use() {
-            for charge in &billed {
-                self.totals.count_amendment(charge, amend, Nanos::ZERO, now, &allowance);
-            }
-            self.totals.note_overtaken(&billed, second, now, &allowance);
-        }
-        Ok(counters)
-    }
-
-    /// What is left of a charge's quota in the window of its admission.
-    fn left_for(
-        &self,
-        charge: &Charge,
-        admitted: WindowTime,
-        pinned: &Pinned<'_>,
-        now: Now,
-    ) -> Result<u64, Refusal> {
-        if finite(charge.quota.limit()).is_none() {
-            return Ok(u64::MAX);
-        }
-        if is_running(charge, admitted, now) {
-            return Ok(charge.quota.remaining(pinned.read(charge, now)?));
-        }
-        Ok(self.totals.left_at(charge, seconds_of(admitted.calendar), now))
     }
 
     /// Performs [`Command::Revoke`](crate::command::Command::Revoke).
@@ -258,15 +184,7 @@ impl State {
         self.take_step(&Step::Cancel(reservation), &[], None, pinned, stamp, details);
         details.receipt = None;
 
-        let mut reached = charges.to_vec();
-        if self.revokes_only_reached_links() {
-            reached.retain(|charge| !done.payers.ends_before(charge));
-        }
-        for paid in &refund_groups(&reached) {
-            if done.payers.may_have_paid(&paid[0]) != Some(true) {
-                continue;
-            }
-
+        for paid in &self.billing.refunds_for_revocation(charges, done.payers) {
             let charged_on = NonZeroU32::new(done.on);
             let refund = Amend::Refund { units: paid[0].cost, charged_at: done.at, charged_on };
             if let refused @ Outcome::Refused(_) = self.amend(paid, refund, pinned, stamp, details)
@@ -277,11 +195,4 @@ impl State {
         details.adjusted.clear();
         Outcome::Amended(charges.len())
     }
-}
-
-/// Whether the window in which a charge was admitted is still the current one.
-fn is_running(charge: &Charge, admitted: WindowTime, now: Now) -> bool {
-    let knows_window = Window::first(charge).is_none()
-        || Window::counting(charge, seconds_of(admitted.calendar)).is_some();
-    knows_window && charge.quota.window_at(admitted) == charge.quota.window_at(now.into())
 }

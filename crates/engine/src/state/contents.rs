@@ -4,9 +4,10 @@
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use crate::billing::credits::{Credits, SavedCredits};
+use crate::billing::credits::SavedCredits;
 use crate::billing::holds::SavedHolds;
 use crate::billing::totals::SavedTotals;
+use crate::billing::{RestoredBalances, SavedBilling};
 use crate::memory::Registry;
 use crate::reservation::{Reservations, SavedReservations};
 use crate::session::{SavedSession, SavedTextIds, Sessions};
@@ -77,9 +78,7 @@ impl State {
         let registry = self.registry();
         let sessions = lock(&self.sessions);
         let reservations = lock(&self.reservations);
-        let locked_credits = lock(&self.credits);
-        let (holds, _locked_customers) = self.books.holds.lock_all();
-        let credits = locked_credits.balances();
+        let billing = self.billing.begin_snapshot();
 
         let counters = prepared.begin(changes_max);
         let next_permit = counters.next_permit();
@@ -89,7 +88,7 @@ impl State {
         let reservations = reservations.saved();
         let registry = registry.clone();
         let skips = self.skips().clone();
-        let totals = self.totals.saved();
+        let SavedBilling { totals, credits, holds } = billing.finish();
 
         let saved = Saved {
             next_permit,
@@ -142,7 +141,7 @@ impl State {
         } = saved;
 
         *lock(&self.skips) = skips;
-        self.totals.restore(totals);
+        self.billing.restore_totals(totals);
         table.number_permits_from(next_permit);
         self.shareholders.change(|current| {
             self.replace_table(table);
@@ -153,13 +152,12 @@ impl State {
         restored.restore(sessions_opened, sessions);
         restored.text_ids = text_ids.into();
         let reservations = Reservations::restored(&self.seed, reservations);
-        let credits = Credits::new(&self.seed, credits);
+        let balances = RestoredBalances::new(&self.seed, credits, holds);
 
         // The old contents are freed at the end, without the locks.
         let _sessions = core::mem::replace(&mut *lock(&self.sessions), restored);
         let _reservations = lock(&self.reservations).replace(reservations);
-        let _credits = lock(&self.credits).replace(credits);
-        self.books.holds.restore(holds);
+        let _credits = self.billing.restore_balances(balances);
         let _store = core::mem::replace(&mut *lock(&self.store), store);
     }
 

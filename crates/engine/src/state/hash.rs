@@ -3,9 +3,7 @@
 
 use alloc::sync::Arc;
 
-use crate::billing::credits::SavedCredits;
-use crate::billing::holds::SavedHolds;
-use crate::billing::totals::SavedTotals;
+use crate::billing::SavedBilling;
 use crate::store::Store;
 use crate::table::{PreparedSnapshot, Snapshot, Table};
 use crate::time::Now;
@@ -18,9 +16,7 @@ pub struct PendingHash {
     counters: Snapshot<Arc<Table>>,
     hashes_limits: bool,
     store: Store,
-    totals: SavedTotals,
-    credits: SavedCredits,
-    holds: SavedHolds,
+    billing: SavedBilling,
     /// The hash of the parts that always know theirs.
     others: u64,
 }
@@ -44,10 +40,8 @@ impl State {
         let shareholders = self.registry().hash() ^ self.skips().hash();
         let ids = lock(&self.sessions).text_ids.hash();
         let others = shareholders ^ ids ^ lock(&self.reservations).hash();
-        let totals = self.totals.saved();
-        let credits = lock(&self.credits).balances();
-        let (holds, _) = self.books.holds.lock_all();
-        Some(PendingHash { now, counters, hashes_limits, store, totals, credits, holds, others })
+        let billing = self.billing.begin_hash();
+        Some(PendingHash { now, counters, hashes_limits, store, billing, others })
     }
 }
 
@@ -58,7 +52,7 @@ impl PendingHash {
         let counters = self.counters.hash(self.now, self.hashes_limits, &mut goes_on)?;
         drop(goes_on);
 
-        let money = self.totals.hash() ^ self.credits.hash() ^ self.holds.hash();
+        let money = self.billing.hash();
         Some(counters.wrapping_add(self.store.hash(self.now.time)) ^ self.others ^ money)
     }
 }

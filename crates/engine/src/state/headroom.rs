@@ -262,10 +262,7 @@ impl State {
             added: Demand::default(),
             needed: Demand {
                 pooled: table.needed(),
-                heap: stores
-                    + self.credits.bytes()
-                    + self.totals.bytes()
-                    + records.load(Ordering::Relaxed),
+                heap: stores + self.billing.bytes() + records.load(Ordering::Relaxed),
             },
             allocated: table.allocated().max(elsewhere),
             from_reserves: Vec::new(),
@@ -320,7 +317,7 @@ impl<'s> Headroom<'s> {
 
     /// The memory for totals and request ids.
     pub fn allowance(&self) -> Allowance {
-        if self.state.totals.has_old_rules() {
+        if self.state.billing.has_old_rules() {
             return self.allowance_as_format_5();
         }
 
@@ -337,7 +334,7 @@ impl<'s> Headroom<'s> {
 
     /// What remains for totals once not even known customers may grow.
     fn headroom_when_full(&self) -> TotalsHeadroom {
-        if self.state.gives_last_memory_to_money() && self.free_for_totals() > 0 {
+        if self.state.billing.gives_last_memory_to_money() && self.free_for_totals() > 0 {
             TotalsHeadroom::OnlyMoney
         } else {
             TotalsHeadroom::None

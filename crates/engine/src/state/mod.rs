@@ -6,7 +6,8 @@
 //! [payment](crate::billing::payment), and [`State::has_margins`] is false.
 //!
 //! A command locks only the parts that it needs, in the order of the fields of [`State`]. No other
-//! lock is taken meanwhile but the clock's, so callers may hold theirs.
+//! lock is taken meanwhile but the clock's, so callers may hold theirs. The exception to that order
+//! is the totals in [`Billing`], which are locked last.
 //!
 //! See also [totals] and [shares].
 //!
@@ -18,34 +19,35 @@ mod contents;
 mod denied_past_use;
 mod hash;
 pub mod headroom;
-mod metered;
 mod numbers;
 mod once;
-mod payments;
 pub mod reserves;
 mod shareholders;
 mod skips;
-mod totals;
 mod upkeep;
 
 #[cfg(test)]
 mod tests;
 
+use alloc::borrow::Cow;
 use alloc::boxed::Box;
 use alloc::sync::Arc;
 use core::ops::{Deref, DerefMut};
 
 use super::allowance::Allowance;
-use super::billing::credits::{Books, Credits, SavedCredits};
-use super::billing::payment::has_payment;
-use super::billing::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
+use super::billing::Billing;
+use super::billing::credits::Credits;
+use super::billing::finality::Finality;
+use super::billing::payment::{Statement, has_payment};
+use super::billing::totals::SeriesId;
 use super::billing::totals_store::Totals;
 use super::charge::Charge;
 use super::command::{Command, Outcome};
 use super::decision::{Decision, Refusal, Verdict};
 use super::group::{ALLOWANCE_INDEXES, Details, Group, Operands, Outcomes};
-use super::key::Seed;
+use super::key::{Key, Seed};
 use super::memory::{ShareholderCommand, Waits};
+use super::metered::{Measured, Metered, lock};
 use super::reservation::{Reservations, Step};
 use super::session::{RequestId, Sessions};
 use super::store::effects::Record;
@@ -54,13 +56,11 @@ use super::sync::{ArcSwap, Mutex, SwapGuard};
 use super::table::{Lookahead, Pinned, Stamp, Table};
 use super::time::Now;
 use headroom::Budget;
-use metered::{Lock, Metered};
 use shareholders::Shareholders;
 
 pub use contents::{Capture, Contents, Saved};
 pub use hash::PendingHash;
 pub use skips::{Skip, Skips};
-pub use totals::Finality;
 
 /// The counters, shareholders, sessions, reservations, credits, totals and keys of Redis clients of
 /// one instance.
@@ -73,16 +73,9 @@ pub struct State {
     // Boxed, so that the locks share no cache line with what checks read.
     sessions: Box<Metered<Sessions>>,
     reservations: Box<Metered<Reservations>>,
-    credits: Box<Metered<Credits>>,
-    /// The balances of `credits`, and the holds. They are locked by customer.
-    books: Arc<Books>,
+    billing: Billing,
     store: Box<Metered<Store>>,
     skips: Box<Mutex<Skips>>,
-    totals: Totals,
-}
-
-fn lock<L: Lock>(mutex: &L) -> L::Guard<'_> {
-    mutex.locked()
 }
 
 /// The allowance that a leader has stated for a group. The log has no field for it, so it travels
@@ -99,7 +92,6 @@ fn stated_allowance(refused: &impl Fn(usize) -> Option<Refusal>) -> Allowance {
 impl State {
     /// An empty state with capacity for `keys_max` counters. All keys and ids derive from `seed`.
     pub fn new(keys_max: u64, seed: &Seed) -> Self {
-        let credits = Credits::new(seed, SavedCredits::default());
         Self {
             seed: *seed,
             table: ArcSwap::from_pointee(Table::new(keys_max, seed)),
@@ -107,11 +99,9 @@ impl State {
             shareholders: Shareholders::new(),
             sessions: Box::new(Metered::new(Sessions::new(seed))),
             reservations: Box::new(Metered::new(Reservations::new(seed))),
-            books: credits.books(),
-            credits: Box::new(Metered::new(credits)),
+            billing: Billing::new(seed),
             store: Box::new(Metered::new(Store::new(seed))),
             skips: Box::default(),
-            totals: Totals::new(),
         }
     }
 
@@ -140,46 +130,6 @@ impl State {
     /// Locks the keys of Redis clients, to change them without a log or to free expired ones.
     pub fn store_mut(&self) -> impl DerefMut<Target = Store> {
         lock(&self.store)
-    }
-
-    /// What the limits that keep totals were charged.
-    #[inline]
-    pub fn totals(&self) -> &Totals {
-        &self.totals
-    }
-
-    /// Notes that a command was refused. Its request may still pass, and no total has its units.
-    #[cold]
-    pub fn note_refusal(
-        &self,
-        command: Command,
-        charges: &[Charge],
-        refusal: Refusal,
-        now: Now,
-        allowance: &Allowance,
-    ) {
-        let Refusal::TableFull { limit: full_limit, .. } = refusal else { return };
-        let second = seconds_of(now.calendar());
-        let gap = Gap { cause: Cause::NoCapacity, span: Span::at(second) };
-        // A key without a counter is likely to be made up, and gets no total for its gap.
-        let allowance = if allowance.is_for_account { allowance } else { &Allowance::NONE };
-
-        for charge in
-            charges.iter().filter(|charge| full_limit.is_none_or(|full| full == charge.limit))
-        {
-            let was_served = matches!(command, Command::Amend { .. })
-                || charge.on.is_past_use() && charge.cost > 0;
-            if self.totals.is_strict(charge) && !was_served {
-                // The request is denied, so nothing is missing.
-                continue;
-            }
-            let concerned = Concerned::by(charge, second);
-            if self.totals.series_of(charge.limit).is_some()
-                && (concerned.total.is_some() || self.totals.marks_whole_limits())
-            {
-                self.totals.note_gap(concerned, gap, now, allowance);
-            }
-        }
     }
 
     /// Applies a command. `pinned` must be of [`State::table`].
@@ -222,15 +172,14 @@ impl State {
         *receipt = None;
 
         match command {
-            Command::Check { id: None, .. } if has_payment(charges) => {
-                self.check_payments(charges, pinned, stamp, details)
-            }
+            Command::Check { id: None, .. } if has_payment(charges) => self
+                .billing
+                .check_payments(charges, pinned, stamp, readings, allowance)
+                .map_or_else(Outcome::Refused, Outcome::Decided),
             Command::Check { id: None, .. } => {
                 let checked = pinned.check(charges, stamp, readings);
-                if self.totals.is_in_use()
-                    && let Ok(decision) = &checked
-                {
-                    self.totals.count_check(charges, readings, decision, allowance);
+                if let Ok(decision) = &checked {
+                    self.billing.record_check(charges, readings, decision, allowance);
                 }
                 checked.map_or_else(Outcome::Refused, Outcome::Decided)
             }
@@ -263,24 +212,11 @@ impl State {
                 })
             }
             Command::Notes { .. } => {
-                self.take_notes(calls, stamp.now(), allowance);
+                self.billing.take_notes(calls, stamp.now(), allowance);
                 Outcome::Accepted
             }
             Command::Open { owner } => {
                 Outcome::Opened(lock(&self.sessions).open(owner, stamp.now().time))
-            }
-        }
-    }
-
-    /// Applies the encoded notes of a command, up to the first that is not valid.
-    #[inline(never)]
-    fn take_notes(&self, mut notes: &[u8], now: Now, allowance: &mut Allowance) {
-        while let Some(note) = Note::decode(&mut notes) {
-            self.totals.take_note(note, now, allowance);
-            if let Note::Erase(key) = note
-                && self.books.erases_names()
-            {
-                lock(&self.credits).erase(key, seconds_of(now.calendar()));
             }
         }
     }
@@ -307,8 +243,8 @@ impl State {
         let once = id.zip(sessions.as_deref_mut());
 
         let mut reservations = lock(&self.reservations);
-        let payments = &mut self.payments(pinned, allowance);
-        let charges = &self.totals.in_current_windows(charges, stamp.now());
+        let payments = &mut self.billing.payments(pinned, allowance);
+        let charges = &self.billing.in_current_windows(charges, stamp.now());
         let (outcome, receipt) =
             reservations.perform(step, charges, once, payments, stamp, readings);
 
@@ -316,9 +252,7 @@ impl State {
             Outcome::Decided(Decision { verdict, .. }) => verdict,
             _ => Verdict::Allow,
         };
-        let changes =
-            reservations.take_changes().filter(|(charge, _)| self.totals.bills(charge, verdict));
-        self.totals.count_reserved(changes, stamp.now(), allowance);
+        self.billing.settle(reservations.take_changes(), verdict, stamp.now(), allowance);
         details.receipt = receipt;
         outcome
     }
@@ -408,7 +342,93 @@ impl State {
     /// How many counters, keys, balances and reservations [`State::hash`] reads.
     pub fn size(&self) -> u64 {
         let stored: u64 = lock(&self.store).size().keys.iter().sum();
-        let balances: u64 = lock(&self.credits).customers().values().sum();
+        let balances = self.billing.balance_count();
         self.table().keys() + stored + balances + lock(&self.reservations).kept()
+    }
+}
+
+// The billing operations that other crates call.
+impl State {
+    /// What the limits that keep totals were charged.
+    #[inline]
+    pub fn totals(&self) -> &Totals {
+        self.billing.totals()
+    }
+
+    /// Locks the prepaid balances for orders. A cluster changes them only as it applies its log.
+    pub fn credits(&self) -> impl DerefMut<Target = Credits> {
+        self.billing.credits()
+    }
+
+    /// Whether reservations make [holds](crate::billing::holds). In a cluster they begin once all
+    /// members know them, together with all else that data format 7 stores.
+    #[inline]
+    pub fn have_holds_begun(&self) -> bool {
+        self.billing.have_holds_begun()
+    }
+
+    /// Sets [`State::have_holds_begun`]. All nodes of a cluster must do that at the same entry.
+    pub fn set_holds_begun(&self, have_begun: bool) {
+        self.table().set_hashes_limits(!have_begun);
+        self.billing.set_holds_begun(have_begun);
+    }
+
+    /// What open holds would take from a link that a new request could otherwise have.
+    pub fn held(&self, link: &Charge, pinned: &Pinned<'_>, now: Now) -> u64 {
+        self.billing.held(link, pinned, now)
+    }
+
+    /// The statement of a balance, if its key has had a [grant](crate::billing::credits::Grant).
+    pub fn statement(&self, series: SeriesId, key: Key, now: Now) -> Option<Statement> {
+        self.billing.statement(series, key, &self.table().pin(), now)
+    }
+
+    /// Looks which totals are final. `now` only serves to say when others will be.
+    pub fn finality(&self, now: Now) -> Finality {
+        let head = self.billing.totals().head();
+        let reservations = self.reservations().saved();
+        Finality::new(head, reservations.reserved_totals(), now)
+    }
+
+    /// The charges that the table would get for a check now, at the same indexes.
+    pub fn plain_charges<'c>(
+        &self,
+        charges: &'c [Charge],
+        pinned: &Pinned<'_>,
+        now: Now,
+    ) -> Cow<'c, [Charge]> {
+        self.billing.plain_charges(charges, pinned, now)
+    }
+
+    /// Notes that a command was refused. Its request may still pass, and no total has its units.
+    #[cold]
+    pub fn note_refusal(
+        &self,
+        command: Command,
+        charges: &[Charge],
+        refusal: Refusal,
+        now: Now,
+        allowance: &Allowance,
+    ) {
+        let is_amendment = matches!(command, Command::Amend { .. });
+        self.billing.note_refusal(charges, refusal, is_amendment, now, allowance);
+    }
+}
+
+impl Measured for Sessions {
+    fn measure(&self) -> u64 {
+        self.bytes()
+    }
+}
+
+impl Measured for Reservations {
+    fn measure(&self) -> u64 {
+        self.bytes()
+    }
+}
+
+impl Measured for Store {
+    fn measure(&self) -> u64 {
+        self.bytes()
     }
 }

@@ -13,13 +13,13 @@ use crate::charge::Charge;
 use crate::command::{Outcome, allowed_before};
 use crate::decision::{Decision, Reading, Refusal, Verdict, binding};
 use crate::group::Details;
+use crate::metered::MeteredGuard;
 use crate::permit::{Permit, PermitId};
 use crate::quota::Quota;
 use crate::session::{Done, GivenPermit, IdStats, RequestId, SessionError, Sessions, TextId};
 use crate::table::{Pinned, Stamp};
 use crate::time::{Now, Timestamp};
 
-use super::metered::MeteredGuard;
 use super::{State, denied_past_use, lock};
 
 impl State {
@@ -78,7 +78,7 @@ impl State {
         let Details { readings, allowance, .. } = details;
         let (mut sessions, done) = self.begin_once(id, stamp.now(), allowance)?;
         let charges = &denied_past_use::unpaid(charges, id, &sessions);
-        let payments = &mut self.payments(pinned, allowance);
+        let payments = &mut self.billing.payments(pinned, allowance);
         if has_payment(charges) {
             payments.lock_payers(charges);
             stamp.renew();
@@ -87,14 +87,12 @@ impl State {
         match &outcome {
             Outcome::Repeated(_) => sessions.note_repeat(id),
             Outcome::Decided(decision) if done.is_none() => {
-                let remembers_past_use =
-                    matches!(id, RequestId::Text(_)) || self.remembers_past_use_in_sessions();
+                let remembers_past_use = matches!(id, RequestId::Text(_))
+                    || self.billing.remembers_past_use_in_sessions();
                 if decision.verdict == Verdict::Deny && remembers_past_use {
                     denied_past_use::note_denial(charges, id, &mut sessions);
                 }
-                if self.totals.is_in_use() {
-                    self.totals.count_check(charges, readings, decision, allowance);
-                }
+                self.billing.record_check(charges, readings, decision, allowance);
             }
             _ => {}
         }

@@ -177,7 +177,7 @@ impl State {
         allowance: &Allowance,
         perform: impl FnOnce() -> Outcome,
     ) -> Outcome {
-        if !self.totals.is_in_use() {
+        if !self.billing.has_totals() {
             return perform();
         }
 
@@ -190,9 +190,9 @@ impl State {
         let is_written_off = self.registry().written_off() > written_off;
 
         if is_written_off && let Some(lost) = before {
-            self.totals.note_write_off(&lost, now, allowance);
+            self.billing.record_write_off(&lost, now, allowance);
         } else if outcome == Outcome::Accepted {
-            self.totals.count_flushed(charges, now, allowance);
+            self.billing.record_flush(charges, now, allowance);
         }
         outcome
     }
@@ -228,6 +228,20 @@ impl State {
             return margins.peek(charges, pinned, stamp.now(), readings);
         }
         pinned.peek(charges, stamp, readings)
+    }
+
+    /// [`State::peek`] for a check with payments.
+    #[inline(never)]
+    fn peek_payments(
+        &self,
+        charges: &[Charge],
+        pinned: &Pinned<'_>,
+        now: Now,
+        readings: &mut Vec<Reading>,
+    ) -> Result<Decision, Refusal> {
+        self.billing.peek_payments(charges, pinned, now, readings, |plain, readings| {
+            self.peek(plain, pinned, &mut Stamp::at(now), readings)
+        })
     }
 
     /// Applies a command for which [`Shareholders::is_concerned`] holds. An overloaded cluster

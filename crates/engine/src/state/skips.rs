@@ -110,9 +110,13 @@ impl State {
     pub fn note_time(&self, now: Now) {
         let registry = self.registry();
         lock(&self.skips).note(now, registry.longest_lease());
-        if self.totals.is_in_use() {
-            self.totals.follow_shareholders(registry.shareholders(), now);
-        }
+        self.billing.follow_shareholders(registry.shareholders(), now);
+    }
+
+    /// Adds a skip without moving a clock.
+    #[cfg(test)]
+    pub(crate) fn push_skip(&self, skip: Skip) {
+        lock(&self.skips).push(skip);
     }
 
     /// Lets refunds ignore skips until the time is noted, as all nodes do while one has older

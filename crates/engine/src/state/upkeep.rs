@@ -4,7 +4,6 @@
 //! [`State::sweep`] only frees memory, so each node calls it when it likes.
 
 use crate::allowance::Allowance;
-use crate::billing::totals::seconds_of;
 use crate::table::{Stamp, SweepCursor};
 use crate::time::Now;
 
@@ -41,15 +40,13 @@ impl State {
         if reservations.is_due(stamp.now().time) {
             let table = self.table();
             let pinned = table.pin();
-            reservations.expire(&mut self.payments(&pinned, &Allowance::NONE), stamp);
-            self.totals.count_reserved(reservations.take_changes(), stamp.now(), &Allowance::NONE);
+            reservations.expire(&mut self.billing.payments(&pinned, &Allowance::NONE), stamp);
+            self.billing.settle_expired(reservations.take_changes(), stamp.now());
         }
-        if self.totals.is_in_use() {
-            self.totals.reach(stamp.now(), &|key| reservations.is_held(key));
-        }
+        self.billing.maintain_totals(stamp.now(), &|key| reservations.is_held(key));
         drop(reservations);
 
-        self.credits.bytes() > 0 && lock(&self.credits).tidy(seconds_of(stamp.now().calendar()))
+        self.billing.maintain_credits(stamp.now())
     }
 
     /// Frees some counters and keys that equal [fresh](crate::kinds#fresh-counters) ones, which

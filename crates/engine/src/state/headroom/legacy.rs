@@ -12,7 +12,7 @@ const TOTALS_KNOWN_PERCENT: u64 = 50;
 
 impl Headroom<'_> {
     pub(super) fn allowance_as_format_5(&self) -> Allowance {
-        let totals_bytes = HEAP_COPIES * self.state.totals.bytes();
+        let totals_bytes = HEAP_COPIES * self.state.billing.totals_bytes();
         let used = self.used();
         let fits = |totals_percent, state_percent| {
             used < self.unreserved(state_percent) && totals_bytes < self.percent(totals_percent)

@@ -11,10 +11,7 @@
 //! | 99 % | grants and identities |
 //! | 100 % | overrides, one of which may stop the flood |
 
-use crate::allowance::{Allowance, TotalsHeadroom};
-use crate::billing::credits::Balance;
-use crate::billing::totals::{ApiMemory, Customer, Window, seconds_of};
-use crate::chain::are_linked;
+use crate::billing::totals::Window;
 use crate::charge::{Amend, Charge};
 use crate::command::Command;
 use crate::decision::Refusal;
@@ -36,9 +33,6 @@ const OVERRIDES_PERCENT: u64 = 1;
 /// Grants and identities come before reserves while they take at most this percentage together with
 /// the totals. Beyond that, they are themselves the reason why the memory is full.
 const MONEY_PERCENT: u64 = 70;
-
-/// The largest percentage that is kept free for grants.
-const GRANTS_CLAIM_PERCENT: u64 = 10;
 
 /// If all customers together need at most this percentage, each gets its counters and totals. New
 /// keys stop at 80 %, of which the reserves of limits may keep back 36 %, and those of totals 12.5
@@ -78,30 +72,11 @@ impl State {
     /// [kept limits](crate::billing::totals::KeptLimit) have changed.
     pub fn settle_claim(&self) {
         let budget = &self.budget;
-        let allowance = Allowance { max: budget.max(), ..Allowance::default() };
-        let head = self.totals.lock_head();
-        let apis = head.memory_by_api(&allowance);
-        let unused = apis.values().map(|memory| memory.reserve.saturating_sub(memory.used)).sum();
-        budget.unused_totals_reserves.store(unused, Ordering::Relaxed);
-
-        let balances_max = self.credits.bytes() / (Balance::BYTES + Balance::GRANT_BYTES);
-        let for_grants =
-            (balances_max * Balance::GRANT_BYTES).min(allowance.part(GRANTS_CLAIM_PERCENT));
-        // Each API's capacity includes the memory that none has taken yet.
-        let free = ApiMemory::of_all(&allowance).saturating_sub(self.totals.bytes()).max(unused);
-        let for_totals = apis.values().map(ApiMemory::claim).sum::<u64>().min(free);
-        budget.claim.store(for_totals + for_grants, Ordering::Relaxed);
-
-        let mut ample = u64::MAX;
-        if !apis.is_empty() {
-            let strict = self.totals.strict_series().filter_map(|id| head.series.get(&id));
-            for memory in strict.filter_map(|series| apis.get(&*series.api)) {
-                let left = memory.for_strangers(TotalsHeadroom::Any).saturating_sub(memory.used);
-                // The other half is for commands that pass between two looks at the memory.
-                ample = ample.min(self.totals.bytes() + left / 2);
-            }
-        }
-        budget.ample_totals.store(ample, Ordering::Relaxed);
+        self.billing.compute_claim(budget.max(), |claim| {
+            budget.unused_totals_reserves.store(claim.unused_reserves, Ordering::Relaxed);
+            budget.claim.store(claim.bytes, Ordering::Relaxed);
+            budget.ample_totals.store(claim.ample_totals, Ordering::Relaxed);
+        });
     }
 }
 
@@ -110,7 +85,7 @@ impl Headroom<'_> {
     pub fn takes_records(&self, kind: OperatorRecord, bytes: u64) -> bool {
         let more = Demand::of_heap(bytes);
         let records = self.state.budget.records.load(Ordering::Relaxed).saturating_add(bytes);
-        let money = records + self.state.credits.bytes() + self.state.totals.bytes();
+        let money = records + self.state.billing.bytes();
         let bytes_max = if money <= self.percent(MONEY_PERCENT) / HEAP_COPIES {
             self.percent(GRANTS_PERCENT)
         } else {
@@ -141,7 +116,7 @@ impl Headroom<'_> {
 
     /// Whether every strict limit has memory for new totals, even if all of `more` is totals.
     pub(super) fn has_ample_totals(&self, more: Demand) -> bool {
-        let bytes = self.state.totals.bytes() + self.added.heap + more.heap;
+        let bytes = self.state.billing.totals_bytes() + self.added.heap + more.heap;
         bytes < self.state.budget.ample_totals.load(Ordering::Relaxed)
     }
 
@@ -152,7 +127,7 @@ impl Headroom<'_> {
         charge: &Charge,
         charges: &[Charge],
     ) -> bool {
-        self.state.totals.series_of(charge.limit).is_some()
+        self.state.billing.keeps_totals(charge.limit)
             && self.fits(counter, self.percent(TOTALS_PERCENT))
             && self.is_known(charge, charges)
     }
@@ -170,57 +145,30 @@ impl Headroom<'_> {
         charges: &[Charge],
         now: Now,
     ) -> Result<Demand, Refusal> {
-        let totals = &self.state.totals;
-        let second = seconds_of(now.calendar());
-        if !totals.is_strict(charge)
+        let billing = &self.state.billing;
+        if !billing.is_strict(charge)
             || !may_be_billed(command, charge)
-            || chain_of(charge, charges).any(|link| totals.has_total_at(link, second))
+            || billing.has_current_total(charge, charges, now)
         {
             return Ok(Demand::default());
         }
 
-        let allowance = self.allowance();
-        let Some(mut memory) = totals.memory_of(charge.limit, &allowance) else {
-            return Ok(Demand::default());
-        };
         // A report or an adjustment is for a request that was already served, so it may use the
         // capacity that is reserved for known customers.
         let was_served = matches!(
             command,
             Command::Amend { amend, .. } if amend == Amend::AddCost || amend.is_adjustment()
         );
-        let needed = if was_served || self.is_known(charge, charges) {
-            TotalsHeadroom::Known
-        } else {
-            // Commands that were admitted, and are not applied yet, may be those of strangers too.
-            memory.used += self.added.heap;
-            TotalsHeadroom::Any
-        };
-        if memory.left(allowance.totals) > needed {
-            return Err(Refusal::TableFull { limit: Some(charge.limit), keys_max: 0 });
-        }
-
-        let first = Customer::bytes_with(1);
-        Ok(Demand::of_heap(if totals.has_totals(charge.key) {
-            Customer::growth_max(first)
-        } else {
-            first
-        }))
+        let is_known = || was_served || self.is_known(charge, charges);
+        billing
+            .admit_total(charge, &self.allowance(), self.added.heap, is_known)
+            .map(Demand::of_heap)
     }
 
     /// Whether the customer of a charge has a recorded account, totals or a balance.
     fn is_known(&self, charge: &Charge, charges: &[Charge]) -> bool {
-        self.is_for_account
-            || chain_of(charge, charges).any(|link| {
-                self.state.totals.has_totals(link.key)
-                    || link.is_prepaid() && self.state.credits().balance(link.key).is_some()
-            })
+        self.is_for_account || self.state.billing.knows_customer(charge, charges)
     }
-}
-
-/// A charge, and the other links of its chain.
-fn chain_of<'c>(charge: &'c Charge, charges: &'c [Charge]) -> impl Iterator<Item = &'c Charge> {
-    charges.iter().filter(move |other| other.key == charge.key || are_linked(other, charge))
 }
 
 /// Whether a command, or the request that it lets pass, may add to the total of a charge.

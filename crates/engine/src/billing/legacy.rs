@@ -2,10 +2,10 @@
 //! in `billing/totals_store/legacy.rs`.
 //!
 //! Replicas must stay equal, so a cluster does without these rules while a member may run 0.4.0.
-//! Each answer is yes once [holds have begun](State::have_holds_begun).
+//! Each answer is yes once [holds have begun](Billing::have_holds_begun).
 
-use crate::billing::credits::Books;
-use crate::state::State;
+use super::credits::Books;
+use super::interface::Billing;
 
 impl Books {
     /// Whether a [grant](crate::billing::credits::Grant) notes when it was used up, and no longer
@@ -52,7 +52,19 @@ impl Books {
     }
 }
 
-impl State {
+impl Billing {
+    /// Whether totals still follow the rules of 0.3.0.
+    #[inline]
+    pub(crate) fn has_old_rules(&self) -> bool {
+        self.totals().has_old_rules()
+    }
+
+    /// Whether a late charge goes through [`Billing::charge_late`].
+    #[inline]
+    pub(crate) fn follows_chains_in_late_charges(&self) -> bool {
+        self.totals().follows_chains_in_late_charges()
+    }
+
     /// Whether a session remembers that a denied request was charged its
     /// [past use](crate::charge::ChargeOn::PastUse).
     #[inline]

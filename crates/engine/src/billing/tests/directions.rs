@@ -86,7 +86,7 @@ impl Trial {
                     let span = Span::at(seconds_of(admitted.utc));
                     let note =
                         Note::Gap(Concerned::all(LIMIT), Gap { cause: Cause::NodeLost, span });
-                    self.node.state.totals.take_note(
+                    self.node.state.totals().take_note(
                         note,
                         self.node.now,
                         &mut Allowance::default(),
@@ -100,7 +100,7 @@ impl Trial {
     }
 
     fn judge(&self) -> Result<(), TestCaseError> {
-        let totals = &self.node.state.totals;
+        let totals = self.node.state.totals();
         let series = &totals.head().series[&SERIES];
         for (&(customer, window), &told) in &self.told {
             let row = |found: &Customer| Some((found.units(window)?, found.gaps(window, series)));
@@ -143,7 +143,7 @@ fn a_window_that_loses_its_keep_may_be_too_high_but_not_one_that_gains_it() {
     node.pass(DAY);
     node.keep(true);
 
-    let series = &node.state.totals.head().series[&SERIES];
+    let series = &node.state.totals().head().series[&SERIES];
     let directions = [NOON, NOON + DAY].map(|second| {
         let opens_at = second / DAY * DAY;
         Direction::of(&Vec::from_iter(series.gaps(Window { opens_at, ends_at: opens_at + DAY })))
@@ -159,11 +159,11 @@ fn a_payment_that_loses_its_keep_keeps_its_totals() {
     node.pass(2 * DAY);
     let series = Series { keep: UNLISTED_KEEP, ..Series::default() };
     let unlisted = KeptLimit { limit: LIMIT, id: SERIES, series, charged_since: None };
-    node.state.totals.keep(vec![unlisted], node.second());
+    node.state.totals().keep(vec![unlisted], node.second());
 
     (0..PAGES).for_each(|_| node.pass(1));
     assert_eq!(node.days(0), [(50, true)]);
-    assert!(node.state.totals.is_listed(LIMIT));
+    assert!(node.state.totals().is_listed(LIMIT));
 }
 
 /// Regression: only the new series got the gap.
@@ -175,7 +175,7 @@ fn a_lost_node_marks_the_series_that_its_limit_had_then() {
     }
     let series = Series { keep: 3 * DAY, ..Series::default() };
     let other_keys = KeptLimit { limit: LIMIT, id: SeriesId(78), series, charged_since: None };
-    trial.node.state.totals.keep(vec![other_keys], trial.node.second());
+    trial.node.state.totals().keep(vec![other_keys], trial.node.second());
 
     trial.take(Event::Lose);
     assert_eq!(trial.node.days(0), [(1, false)]);

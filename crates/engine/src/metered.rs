@@ -7,49 +7,25 @@
 use alloc::boxed::Box;
 use core::ops::{Deref, DerefMut};
 
-use crate::billing::credits::Credits;
-use crate::reservation::Reservations;
-use crate::session::Sessions;
-use crate::store::Store;
 use crate::sync::{AtomicU64, Mutex, MutexGuard, Ordering, PoisonError};
 
 /// Something that knows how much memory it takes.
-pub(super) trait Measured {
+pub(crate) trait Measured {
     fn measure(&self) -> u64;
-}
-
-impl Measured for Sessions {
-    fn measure(&self) -> u64 {
-        self.bytes()
-    }
-}
-
-impl Measured for Reservations {
-    fn measure(&self) -> u64 {
-        self.bytes()
-    }
-}
-
-impl Measured for Credits {
-    fn measure(&self) -> u64 {
-        self.bytes()
-    }
-}
-
-impl Measured for Store {
-    fn measure(&self) -> u64 {
-        self.bytes()
-    }
 }
 
 /// A mutex, metered or not. Poison is ignored: a release build aborts on a panic, so no thread
 /// lives to see a half-changed value.
-pub(super) trait Lock {
+pub(crate) trait Lock {
     type Guard<'a>
     where
         Self: 'a;
 
     fn locked(&self) -> Self::Guard<'_>;
+}
+
+pub(crate) fn lock<L: Lock>(mutex: &L) -> L::Guard<'_> {
+    mutex.locked()
 }
 
 impl<T> Lock for Box<Mutex<T>> {
@@ -64,18 +40,18 @@ impl<T> Lock for Box<Mutex<T>> {
 }
 
 /// A mutex that notes the size of its value whenever it is unlocked.
-pub(super) struct Metered<T> {
+pub(crate) struct Metered<T> {
     value: Mutex<T>,
     bytes: AtomicU64,
 }
 
 impl<T: Measured> Metered<T> {
-    pub(super) fn new(value: T) -> Self {
+    pub(crate) fn new(value: T) -> Self {
         Self { bytes: AtomicU64::new(value.measure()), value: Mutex::new(value) }
     }
 
     /// The bytes of the value as of the last unlock. Relaxed: no other read depends on this one.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 }
@@ -92,7 +68,7 @@ impl<T: Measured> Lock for Box<Metered<T>> {
     }
 }
 
-pub(super) struct MeteredGuard<'a, T: Measured> {
+pub(crate) struct MeteredGuard<'a, T: Measured> {
     value: MutexGuard<'a, T>,
     bytes: &'a AtomicU64,
 }

@@ -82,7 +82,7 @@ impl Holding {
     /// Passes the totals through their bytes, as a restart does.
     fn restart(&self) {
         let state = &self.node.state;
-        let head = state.totals.head();
+        let head = state.totals().head();
         let mut bytes = Vec::new();
         head.encode_head(&mut bytes);
         head.encode_additions(&mut bytes);
@@ -94,12 +94,12 @@ impl Holding {
         contents.saved.registry = state.registry().clone();
         state.restore(contents);
         state.note_time(self.node.now);
-        assert_eq!(state.totals.head().hash(), head.hash());
+        assert_eq!(state.totals().head().hash(), head.hash());
     }
 
     fn write_off(&mut self) -> Vec<Span> {
         self.step(ShareholderStep::Ended);
-        let head = self.node.state.totals.head();
+        let head = self.node.state.totals().head();
         assert!(head.unflushed.is_empty());
         head.series[&SERIES].record.gaps.all().iter().map(|gap| gap.span).collect()
     }

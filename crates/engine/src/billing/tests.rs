@@ -17,7 +17,7 @@ use crate::kinds::{Boundaries, Period};
 use crate::quota::Quota;
 use crate::reservation::{Amount, Meter, Step, Terms, Unsettled};
 use crate::session::{RequestId, SessionError, TextId};
-use crate::state::{State, lock};
+use crate::state::State;
 use crate::table::Stamp;
 use crate::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
 
@@ -53,7 +53,7 @@ impl Node {
     fn keep(&self, is_kept: bool) {
         let series = Series { keep: 3 * DAY, ..Series::default() };
         let kept = KeptLimit { limit: LIMIT, id: SERIES, series, charged_since: None };
-        self.state.totals.keep(is_kept.then_some(kept).into_iter().collect(), self.second());
+        self.state.totals().keep(is_kept.then_some(kept).into_iter().collect(), self.second());
     }
 
     fn second(&self) -> u32 {
@@ -95,7 +95,7 @@ impl Node {
 
     /// The units of each day, and whether they are complete.
     fn days(&self, customer: u64) -> Vec<(i64, bool)> {
-        let saved = self.state.totals.saved();
+        let saved = self.state.totals().saved();
         let Some((_, found)) = saved.customers().find(|(known, _)| *known == key(customer)) else {
             return Vec::new();
         };
@@ -127,7 +127,7 @@ fn a_refund_of_a_charge_just_after_a_skip_goes_to_the_new_day() {
     node.pass(1);
     node.now.utc = node.now.utc.after(Nanos::from_secs(DAY.into()));
     let (at, span) = (node.now.time.after(Nanos::from_secs(1)), Nanos::from_secs(DAY.into()));
-    lock(&node.state.skips).push(crate::state::Skip { at, span });
+    node.state.push_skip(crate::state::Skip { at, span });
     node.check(0, 9);
     let amend = Amend::refund(5, node.now.time);
     node.apply(Command::Amend { charges: 1, amend, id: None }, node.charge(0, 0), None);
@@ -255,7 +255,7 @@ fn totals_outlive_their_limit_and_then_give_their_memory_back() {
     assert_eq!((node.days(0), node.days(1)), (vec![(2, false)], vec![]));
     node.pass(400 * DAY);
     (0..PAGES).for_each(|_| node.pass(1));
-    assert_eq!((node.state.totals.bytes(), node.state.totals.saved().hash()), (0, 0));
+    assert_eq!((node.state.totals().bytes(), node.state.totals().saved().hash()), (0, 0));
 }
 
 proptest! {
@@ -267,11 +267,11 @@ proptest! {
         let mut node = Node::at_noon();
         for (customer, cost, pause) in checks {
             node.check(customer, cost);
-            node.state.totals.take_note(Note::Name { key: key(customer), shown: 1, name: &name }, node.now, &mut Allowance::default());
+            node.state.totals().take_note(Note::Name { key: key(customer), shown: 1, name: &name }, node.now, &mut Allowance::default());
             node.pass(pause);
-            (cost == 1).then(|| node.state.totals.note_crash(node.now.utc));
+            (cost == 1).then(|| node.state.totals().note_crash(node.now.utc));
         }
-        let (saved, mut bytes) = (node.state.totals.saved(), Vec::new());
+        let (saved, mut bytes) = (node.state.totals().saved(), Vec::new());
         saved.encode_head(&mut bytes);
         saved.encode_additions(&mut bytes);
         saved.customers().for_each(|(key, customer)| customer.encode(key, &mut bytes));
@@ -285,7 +285,7 @@ proptest! {
         let restored = Totals::new();
         restored.restore(read);
         prop_assert_eq!(&restored.head().series, &saved.series);
-        prop_assert_eq!(restored.bytes(), node.state.totals.bytes());
+        prop_assert_eq!(restored.bytes(), node.state.totals().bytes());
     }
 
     #[test]

@@ -10,10 +10,8 @@
 
 use alloc::collections::BTreeMap;
 
-use crate::billing::totals::{SavedTotals, Series, Window, seconds_of};
+use crate::billing::totals::{SavedTotals, Series, SeriesId, Window, seconds_of};
 use crate::key::Key;
-use crate::reservation::ReservedTotal;
-use crate::state::State;
 use crate::time::{Now, Timestamp};
 
 /// Seconds since 1970, by [`Now::calendar`].
@@ -30,25 +28,16 @@ pub struct Finality {
     reserved: BTreeMap<(Key, Window), (ReservedTotal, CalendarSecond)>,
 }
 
-impl State {
-    /// Looks which totals are final. `now` only serves to say when others will be.
-    pub fn finality(&self, now: Now) -> Finality {
-        let head = self.totals.head();
-        let reservations = self.reservations().saved();
-
-        let mut reserved = BTreeMap::new();
-        for (total @ ReservedTotal { key, window, .. }, gone_at) in reservations.reserved_totals() {
-            let has_ended = window.ends_at <= head.reached;
-            if has_ended {
-                let second = calendar_second_of(gone_at, now);
-                let (known, latest) = reserved.entry((key, window)).or_insert((total, second));
-                // Only a hold names the series, as its total may not exist yet.
-                known.series = known.series.or(total.series);
-                *latest = second.max(*latest);
-            }
-        }
-        Finality { head, reserved }
-    }
+/// A total that waits for a reservation.
+#[derive(Clone, Copy)]
+pub struct ReservedTotal {
+    /// Its customer.
+    pub key: Key,
+    /// Its window.
+    pub window: Window,
+    /// Its [series](crate::billing::totals::Series), if it is for a link of a hold. Such a total
+    /// may not exist yet.
+    pub series: Option<SeriesId>,
 }
 
 /// Converts a cluster time to the calendar. `now` has both clocks, so a time that is 90 seconds
@@ -58,6 +47,27 @@ fn calendar_second_of(time: Timestamp, now: Now) -> CalendarSecond {
 }
 
 impl Finality {
+    /// `reserved_totals` has each total that a reservation can change, with the time at which that
+    /// reservation is gone. It must be read after `head`.
+    pub(crate) fn new(
+        head: SavedTotals,
+        reserved_totals: impl Iterator<Item = (ReservedTotal, Timestamp)>,
+        now: Now,
+    ) -> Self {
+        let mut reserved = BTreeMap::new();
+        for (total @ ReservedTotal { key, window, .. }, gone_at) in reserved_totals {
+            let has_ended = window.ends_at <= head.reached;
+            if has_ended {
+                let second = calendar_second_of(gone_at, now);
+                let (known, latest) = reserved.entry((key, window)).or_insert((total, second));
+                // Only a hold names the series, as its total may not exist yet.
+                known.series = known.series.or(total.series);
+                *latest = second.max(*latest);
+            }
+        }
+        Self { head, reserved }
+    }
+
     /// Whether the units of a total will never change again.
     pub fn is_final(&self, series: &Series, key: Key, window: Window) -> bool {
         let is_closed = window.ends_at <= series.closed_through(self.head.reached);
@@ -70,6 +80,3 @@ impl Finality {
         self.reserved.values().copied()
     }
 }
-
-#[cfg(test)]
-mod tests;
