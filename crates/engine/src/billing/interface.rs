@@ -98,7 +98,7 @@ impl Billing {
 
     /// Whether any limit has totals, or had some.
     #[inline(always)]
-    pub(crate) fn has_totals(&self) -> bool {
+    pub(crate) fn are_totals_in_use(&self) -> bool {
         self.totals.is_in_use()
     }
 

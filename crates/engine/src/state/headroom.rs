@@ -41,6 +41,7 @@ use crate::command::Command;
 use crate::decision::{Refusal, Verdict};
 use crate::group::Operands;
 use crate::kinds::CounterStorage;
+use crate::metered::lock;
 use crate::reservation::{Reservations, Step};
 use crate::session::{PERMIT_BYTES, RequestId};
 use crate::store::Store;
@@ -48,8 +49,8 @@ use crate::sync::{AtomicU64, Ordering};
 use crate::table::{Footprint, Pinned, Stamp, Table};
 use crate::time::Now;
 
+use super::State;
 use super::reserves::{Reserve, Reserves};
-use super::{State, lock};
 
 pub use money::{CustomerSize, OperatorRecord};
 
@@ -245,6 +246,17 @@ impl State {
         budget.reserves.divide(budget.max() / 100 * RESERVES_PERCENT / budget.table_copies());
         budget.reserves.count_unused(&self.table());
         self.settle_claim();
+    }
+
+    /// Counts what must stay free for money. Call it when the
+    /// [kept limits](crate::billing::totals::KeptLimit) have changed.
+    pub fn settle_claim(&self) {
+        let budget = &self.budget;
+        self.billing.compute_claim(budget.max(), |claim| {
+            budget.unused_totals_reserves.store(claim.unused_reserves, Ordering::Relaxed);
+            budget.claim.store(claim.bytes, Ordering::Relaxed);
+            budget.ample_totals.store(claim.ample_totals, Ordering::Relaxed);
+        });
     }
 
     /// Looks how much memory is used, without a lock. Also sets [`Table::is_tight`].

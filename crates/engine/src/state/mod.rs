@@ -14,23 +14,20 @@
 //! [totals]: crate::billing::totals::Total
 //! [shares]: crate::memory::Share
 
-mod amendments;
-mod contents;
+mod commands;
 mod denied_past_use;
-mod hash;
 pub mod headroom;
-mod numbers;
-mod once;
 pub mod reserves;
 mod shareholders;
 mod skips;
-mod upkeep;
+mod snapshot;
 
 #[cfg(test)]
 mod tests;
 
 use alloc::borrow::Cow;
 use alloc::boxed::Box;
+use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use core::ops::{Deref, DerefMut};
 
@@ -41,26 +38,42 @@ use super::billing::finality::Finality;
 use super::billing::payment::{Statement, has_payment};
 use super::billing::totals::SeriesId;
 use super::billing::totals_store::Totals;
-use super::charge::Charge;
+use super::charge::{Charge, LimitId};
 use super::command::{Command, Outcome};
 use super::decision::{Decision, Refusal, Verdict};
 use super::group::{ALLOWANCE_INDEXES, Details, Group, Operands, Outcomes};
 use super::key::{Key, Seed};
-use super::memory::{ShareholderCommand, Waits};
+use super::memory::{Shareholder, ShareholderCommand, Waits};
 use super::metered::{Measured, Metered, lock};
+use super::numbering::{Edition, Numbering};
 use super::reservation::{Reservations, Step};
 use super::session::{RequestId, Sessions};
 use super::store::effects::Record;
 use super::store::{Call, Store};
 use super::sync::{ArcSwap, Mutex, SwapGuard};
-use super::table::{Lookahead, Pinned, Stamp, Table};
-use super::time::Now;
+use super::table::{Lookahead, Pinned, Stamp, SweepCursor, Table};
+use super::time::{Nanos, Now, Timestamp};
 use headroom::Budget;
 use shareholders::Shareholders;
 
-pub use contents::{Capture, Contents, Saved};
-pub use hash::PendingHash;
 pub use skips::{Skip, Skips};
+pub use snapshot::{Capture, Contents, PendingHash, Saved};
+
+/// How many slots of the table one sweep looks at.
+const SWEEP_SLOTS: usize = 8192;
+
+/// The most calls of [`Table::sweep`] in one sweep.
+const SWEEP_STEPS_MAX: usize = 64;
+
+/// Each pool of the table keeps free memory for new counters: the maximum of the state divided by
+/// this.
+const SPARE_DIVISOR: u64 = 256;
+
+/// The most free memory that a pool keeps.
+const SPARE_BYTES_MAX: u64 = 1 << 20;
+
+/// How many pages of the store one sweep looks at.
+const SWEEP_PAGES: usize = 8;
 
 /// The counters, shareholders, sessions, reservations, credits, totals and keys of Redis clients of
 /// one instance.
@@ -196,9 +209,13 @@ impl State {
                 self.take_step(step.expect("it has a step"), charges, id, pinned, stamp, details)
             }
             Command::Release(permit) => Outcome::Released(pinned.release(permit, stamp)),
-            Command::Untie { permit, id } => {
-                Outcome::Released(once::untie(pinned, &mut lock(&self.sessions), permit, id, stamp))
-            }
+            Command::Untie { permit, id } => Outcome::Released(commands::untie(
+                pinned,
+                &mut lock(&self.sessions),
+                permit,
+                id,
+                stamp,
+            )),
             Command::Renew(permit, lease) => {
                 pinned.renew(permit, lease, stamp).map_or_else(Outcome::BadLease, Outcome::Renewed)
             }
@@ -344,6 +361,123 @@ impl State {
         let stored: u64 = lock(&self.store).size().keys.iter().sum();
         let balances = self.billing.balance_count();
         self.table().keys() + stored + balances + lock(&self.reservations).kept()
+    }
+}
+
+// The work that time brings, and that no command asks for.
+//
+// [`State::expire`] changes later decisions, so all replicas call it at the same entry of the log.
+// [`State::sweep`] only frees memory, so each node calls it when it likes.
+impl State {
+    /// Ends [write-offs](crate::memory), request ids, reservations and totals that are due. It may
+    /// leave some for the next call, and returns whether [grants](crate::billing::credits::Grant)
+    /// are among those: their notices should not wait.
+    pub fn expire<F: FnMut() -> Now>(&self, stamp: &mut Stamp<F>) -> bool {
+        self.table().reach(stamp.now());
+        self.shareholders.expire(stamp.now());
+        if self.sessions.bytes() > 0 {
+            lock(&self.sessions).text_ids.expire(stamp.now().time);
+        }
+
+        let mut reservations = lock(&self.reservations);
+        if reservations.is_due(stamp.now().time) {
+            let table = self.table();
+            let pinned = table.pin();
+            reservations.expire(&mut self.billing.payments(&pinned, &Allowance::NONE), stamp);
+            self.billing.settle_expired(reservations.take_changes(), stamp.now());
+        }
+        self.billing.maintain_totals(stamp.now(), &|key| reservations.is_held(key));
+        drop(reservations);
+
+        self.billing.maintain_credits(stamp.now())
+    }
+
+    /// Frees some counters and keys that equal [fresh](crate::kinds#fresh-counters) ones, which
+    /// changes no decision. `time` returns a time before which nothing is decided any more.
+    pub fn sweep(&self, cursor: &mut SweepCursor, time: impl FnOnce() -> Now) {
+        // Take the stores before the time. Whoever replaces them sets the time first, so the new
+        // ones are never judged by the old time, which may be later.
+        let table = self.table();
+        let mut store = lock(&self.store);
+        let now = time();
+
+        store.sweep(now.time, SWEEP_PAGES);
+        let retired = store.take_retired();
+        // Large values take long to free, so unlock the store first.
+        drop(store);
+        drop(retired);
+
+        let mut slots = 0;
+        // One step stays within a shard, so small shards take several.
+        for _ in 0..SWEEP_STEPS_MAX {
+            slots += table.sweep(cursor, now, SWEEP_SLOTS - slots);
+            if slots >= SWEEP_SLOTS {
+                break;
+            }
+        }
+
+        table.shrink((self.budget.max() / SPARE_DIVISOR).min(SPARE_BYTES_MAX));
+    }
+
+    /// Frees some keys that Redis clients have cleared. Returns whether there is more to do.
+    pub fn free_cleared(&self) -> bool {
+        lock(&self.store).free_cleared()
+    }
+}
+
+// Skips of wall time (`skips.rs`).
+impl State {
+    /// Locks the skips of wall time, to read them.
+    pub fn skips(&self) -> impl Deref<Target = Skips> {
+        lock(&self.skips)
+    }
+
+    /// Notes the time, to learn when wall time skips. A cluster calls this after each entry, and a
+    /// single node several times a second.
+    pub fn note_time(&self, now: Now) {
+        let registry = self.registry();
+        lock(&self.skips).note(now, registry.longest_lease());
+        self.billing.follow_shareholders(registry.shareholders(), now);
+    }
+
+    /// Adds a skip without moving a clock.
+    #[cfg(test)]
+    pub(crate) fn push_skip(&self, skip: Skip) {
+        lock(&self.skips).push(skip);
+    }
+
+    /// Lets refunds ignore skips until the time is noted, as all nodes do while one has older
+    /// rules.
+    pub fn forget_skips(&self) {
+        *lock(&self.skips) = Skips::default();
+    }
+
+    /// Marks that all nodes keep skips from `at` on, by a skip of no length if there is none yet.
+    pub fn begin_skips(&self, at: Timestamp) {
+        let mut skips = lock(&self.skips);
+        if skips.all().is_empty() {
+            skips.push(Skip { at, span: Nanos::ZERO });
+        }
+    }
+}
+
+// What the state needs before the number of a limit can pass to another (`numbering.rs`).
+impl State {
+    /// The limits that reservations or shareholders may still charge. They must keep their numbers.
+    pub fn limits_in_use(&self) -> BTreeSet<LimitId> {
+        let mut limits: BTreeSet<LimitId> = self.reservations().limits().collect();
+        let registry = self.registry();
+        limits.extend(
+            registry.shareholders().iter().flat_map(Shareholder::shares).map(|share| share.limit),
+        );
+        limits
+    }
+
+    /// Drops the [write-offs](crate::memory) of the limits that have lost their numbers after an
+    /// edition. All nodes of a cluster must do that at the same entry.
+    pub fn drop_write_offs(&self, numbering: &Numbering, since: Edition) {
+        self.shareholders
+            .change(|registry| registry.renumber(|limit| numbering.current(limit, since)));
     }
 }
 

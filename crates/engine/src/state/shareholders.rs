@@ -20,11 +20,12 @@ use crate::group::{Details, Operands};
 use crate::memory::{
     Bound, Margins, Passage, Registry, ShareholderCommand, ShareholderId, StepOutcome, Taking,
 };
+use crate::metered::lock;
 use crate::sync::{ArcSwap, AtomicBool, AtomicU64, Mutex, Ordering};
 use crate::table::{LIMITS_MAX, Pinned, Stamp};
 use crate::time::Now;
 
-use super::{State, lock};
+use super::State;
 
 /// The registry, and what threads read of it without its lock. The flags are relaxed: they change
 /// only on the thread that applies the log, or to false.
@@ -177,7 +178,7 @@ impl State {
         allowance: &Allowance,
         perform: impl FnOnce() -> Outcome,
     ) -> Outcome {
-        if !self.billing.has_totals() {
+        if !self.billing.are_totals_in_use() {
             return perform();
         }
 

@@ -10,11 +10,8 @@
 //! refund goes to the window that ran 70 s ago.
 
 use alloc::vec::Vec;
-use core::ops::Deref;
 
 use crate::time::{Nanos, Now, Timestamp};
-
-use super::{State, lock};
 
 /// The most skips that are kept apart. Beyond that, the oldest one is added to the next.
 const SKIPS_MAX: usize = 32;
@@ -96,41 +93,6 @@ impl Skips {
     pub(super) fn hash(&self) -> u64 {
         let words = self.all.iter().flat_map(|skip| [skip.at.as_nanos(), skip.span.get()]);
         words.fold(0, |hash, word| hash.rotate_left(7) ^ word)
-    }
-}
-
-impl State {
-    /// Locks the skips of wall time, to read them.
-    pub fn skips(&self) -> impl Deref<Target = Skips> {
-        lock(&self.skips)
-    }
-
-    /// Notes the time, to learn when wall time skips. A cluster calls this after each entry, and a
-    /// single node several times a second.
-    pub fn note_time(&self, now: Now) {
-        let registry = self.registry();
-        lock(&self.skips).note(now, registry.longest_lease());
-        self.billing.follow_shareholders(registry.shareholders(), now);
-    }
-
-    /// Adds a skip without moving a clock.
-    #[cfg(test)]
-    pub(crate) fn push_skip(&self, skip: Skip) {
-        lock(&self.skips).push(skip);
-    }
-
-    /// Lets refunds ignore skips until the time is noted, as all nodes do while one has older
-    /// rules.
-    pub fn forget_skips(&self) {
-        *lock(&self.skips) = Skips::default();
-    }
-
-    /// Marks that all nodes keep skips from `at` on, by a skip of no length if there is none yet.
-    pub fn begin_skips(&self, at: Timestamp) {
-        let mut skips = lock(&self.skips);
-        if skips.all().is_empty() {
-            skips.push(Skip { at, span: Nanos::ZERO });
-        }
     }
 }
 

@@ -15,7 +15,6 @@ use crate::billing::totals::Window;
 use crate::charge::{Amend, Charge};
 use crate::command::Command;
 use crate::decision::Refusal;
-use crate::state::State;
 use crate::sync::Ordering;
 use crate::time::Now;
 
@@ -64,19 +63,6 @@ impl CustomerSize {
     pub fn state_bytes(self, customers: u32) -> u64 {
         let each = REPLICA_TABLE_COPIES * self.counters + HEAP_COPIES * self.heap;
         (each * 100).div_ceil(SURE_PERCENT).saturating_mul(customers.into())
-    }
-}
-
-impl State {
-    /// Counts what must stay free for money. Call it when the
-    /// [kept limits](crate::billing::totals::KeptLimit) have changed.
-    pub fn settle_claim(&self) {
-        let budget = &self.budget;
-        self.billing.compute_claim(budget.max(), |claim| {
-            budget.unused_totals_reserves.store(claim.unused_reserves, Ordering::Relaxed);
-            budget.claim.store(claim.bytes, Ordering::Relaxed);
-            budget.ample_totals.store(claim.ample_totals, Ordering::Relaxed);
-        });
     }
 }
 
