@@ -34,7 +34,7 @@ pub(super) struct KeyCounts {
     pub(super) is_tight: AtomicBool,
     /// How many counters have permits.
     pub(super) heaps: AtomicU64,
-    /// For how many permits each such counter is charged memory in advance. See `footprint`.
+    /// For how many permits each such counter is charged memory in advance. See `Footprint`.
     pub(super) permits_ahead: AtomicU64,
 }
 

@@ -33,17 +33,15 @@
 //! | `slot` | one slot: its words, and each state that it can be in |
 //! | `array`, `probe`, `segment` | an array of slots, and how a key is found in it |
 //! | `shard`, `grow` | a shard's arrays, and how counters move to a larger one during checks |
-//! | `check`, `several`, `wide`, `all_locked`, `locked` | the ways to decide a check |
-//! | `charges`, `read` | what those ways have in common, and reading without a charge |
-//! | `convert` | buckets whose quota has changed |
-//! | `prefetch` | how counters get into the processor's cache before their checks |
+//! | `check` | the choice of a way to decide a check, and the ways that wait for no lock |
+//! | `all_locked` | the way that waits for locks; refunds and overruns of reservations |
+//! | `locked` | one locked counter, and buckets whose quota has changed |
+//! | `charges` | what those ways have in common |
+//! | `read`, `prefetch` | reading without a charge, and prefetching counters before their checks |
 //! | `pool`, `cells`, `rings`, `stakes`, `heap` | the memory of wide counters |
 //! | `permits` | permits: give, release, renew, let expire |
-//! | `settle` | refunds and overruns of reservations |
-//! | `count`, `sweep` | caps on the number of counters, and removal of fresh ones |
-//! | `shrink` | how the memory of removed counters goes back to the system |
-//! | `horizon` | how narrow buckets last longer than their bits can count |
-//! | `footprint` | the bytes that counters take, and that a charge would add |
+//! | `count` | caps on the number of counters |
+//! | `maintenance` | sweeping, shrinking, the horizon of narrow buckets, and memory accounting |
 //! | `snapshot`, `before_images`, `load` | snapshots while checks go on, and loading them |
 //! | `disown` | how counters give up the number of a removed limit |
 //! | `set_clock` | a copy of the table for another wall time |
@@ -63,15 +61,14 @@ mod before_images;
 mod cells;
 mod charges;
 mod check;
-mod convert;
 mod count;
 mod disown;
-mod footprint;
 mod grow;
+mod hash;
 mod heap;
-mod horizon;
 mod load;
 mod locked;
+mod maintenance;
 mod permits;
 mod pool;
 mod prefetch;
@@ -80,18 +77,11 @@ mod read;
 mod rings;
 mod segment;
 mod set_clock;
-mod settle;
-mod several;
 mod shard;
-mod shrink;
 mod slot;
 mod snapshot;
-mod stakes;
-
-mod hash;
 mod stack_vec;
-mod sweep;
-mod wide;
+mod stakes;
 
 #[cfg(all(test, table_model))]
 mod loom;
@@ -102,7 +92,7 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
-use super::charge::{Charge, LimitId};
+use super::charge::LimitId;
 use super::decision::Refusal;
 use super::key::{Key, Seed};
 use super::permit::PermitSpaces;
@@ -113,23 +103,21 @@ use super::time::Now;
 use before_images::SnapshotState;
 use cells::CellPool;
 use count::{KeyCounts, Windows};
-use horizon::Horizon;
+use maintenance::Horizon;
 use rings::Rings;
 use segment::Segments;
 use shard::Shard;
-use slot::{Payload, SlotId, WordState};
 use stakes::Stakes;
 
-pub use footprint::Footprint;
 pub use load::InvalidCounter;
 pub use load::Loader;
-pub use prefetch::Lookahead;
+pub use maintenance::{Footprint, SweepCursor};
 pub(crate) use prefetch::prefetch;
+pub use read::Lookahead;
 pub use snapshot::{
     Counter, CounterState, FoundIn, PermitStake, PreparedSnapshot, Snapshot, TooManyChanges,
     WalkProgress,
 };
-pub use sweep::SweepCursor;
 
 /// The most shards of a table. A power of two.
 const SHARDS_MAX: usize = 256;
@@ -361,32 +349,5 @@ impl Pinned<'_> {
     #[inline]
     pub fn table(&self) -> &Table {
         self.table
-    }
-
-    /// Whether the table counts a counter for this charge. It may be fresh, and not swept yet.
-    pub fn has_counter(&self, charge: &Charge) -> bool {
-        let shard = self.table.shard(charge.key);
-        let mut search = shard.search(SlotId::of(charge), self.table.layout, &self.guard);
-        while let Some(slot) = search.find() {
-            match slot.word().state() {
-                WordState::Moved => search.follow(slot),
-                state => return !matches!(state, WordState::Dead),
-            }
-        }
-        false
-    }
-
-    /// Reads a slot's payload without a lock. `None`: there is no such slot, or another thread has
-    /// locked it.
-    fn payload(&self, key: Key, id: SlotId) -> Option<Payload> {
-        let mut search = self.table.shard(key).search(id, self.table.layout, &self.guard);
-        loop {
-            let slot = search.find()?;
-            match slot.word().state() {
-                WordState::Live(payload) | WordState::Moving(payload) => return Some(payload),
-                WordState::Moved => search.follow(slot),
-                _ => return None,
-            }
-        }
     }
 }
