@@ -1,18 +1,54 @@
+//! Compiles the attributes of requests and the conditions that test them, and validates their use.
+//!
+//! # Declarations
+//!
 //! Compiles the table `attribute`, which declares where a value comes from and how it is compared.
 //!
 //! A declaration can give values a *normal form*, such as lower case. Texts of the policy get the
 //! same form, so a condition on the host `Shop.Example.` matches `shop.example`.
+//!
+//! # Conditions
+//!
+//! Compiles `on`, `except`, `when` and `unless`.
+//!
+//! # Trust
+//!
+//! Refuses a policy that lets customers choose their own tier, account or quota.
+//!
+//! If `tier` comes from a header, anybody can send `pro` in it. So the policy must declare that the
+//! gateway verifies the header.
+//!
+//! Earlier releases accept a tier or a table's entry from a query or a cookie, so those still load.
+//!
+//! # Envoy
+//!
+//! Checks `envoy` of an API against its limits and rules.
 
-use crate::runtime::address::IpNetwork;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::maxima::REGEX_AUTOMATON_BYTES_MAX;
+use crate::runtime::address::{IP, IpNetwork};
+use crate::runtime::bit_set::BitSet;
 use crate::runtime::bytes::lossy_text;
 use crate::runtime::identities::{ACCOUNT, AccountAttribute, IdentityHasher, of_account};
-use crate::runtime::regex::Case;
+use crate::runtime::matcher::{Clause, Condition, Matcher, Pattern};
+use crate::runtime::regex::{Case, Regex, RegexError};
+use crate::runtime::router::RouteSetId;
+use crate::runtime::rules::RuleScope;
 use crate::runtime::slots::{AttributeSlot, Need, SlotUse};
-use crate::text::attribute::{AttributeText, ENDPOINT, Origin};
+use crate::text::attribute::{AttributeText, ENDPOINT, Origin, VERIFIED};
 use crate::text::code::ErrorCode;
-use crate::text::error::did_you_mean;
+use crate::text::comparison::{Comparison, ComparisonForm};
+use crate::text::document::{LimitText, MatchText};
+use crate::text::error::{did_you_mean, similar_or_all};
+use crate::text::route::Route;
 use crate::text::tree::Text;
+use crate::text::words::DescriptorKeys;
+use crate::text::{lookalikes, matching};
 
+use super::budget::REGEX_STEPS;
+use super::limits::{OF_ATTRIBUTE, has_table_by};
 use super::{Compiler, TIER};
 
 impl<'a> Compiler<'a> {
@@ -36,7 +72,7 @@ impl<'a> Compiler<'a> {
         ranged.map(|(index, _)| index).collect()
     }
 
-    pub(super) fn is_claim(&self, name: &str) -> bool {
+    fn is_claim(&self, name: &str) -> bool {
         self.declared(name).is_some_and(|known| matches!(known.origin, Some(Origin::Claim(_))))
     }
 
@@ -198,5 +234,379 @@ impl<'a> Compiler<'a> {
 
         let has_ranges = !self.ranged_slots(slots).is_empty();
         if has_ranges || declared.iter().any(Option::is_some) { declared } else { Box::default() }
+    }
+}
+
+impl<'a> Compiler<'a> {
+    /// Compiles a list of entries. A request matches it if it matches any of them.
+    pub(super) fn read_matches(&mut self, list: &[MatchText]) -> Matcher {
+        let mut sets: Vec<RouteSetId> = Vec::new();
+        let mut routes = Vec::new();
+        let mut conditions = Vec::new();
+
+        for entry in list {
+            if self.errors.is_full() {
+                break;
+            }
+            match entry {
+                MatchText::Class(name) => {
+                    let class = self.class_named(name);
+                    if class.is_some_and(|class| sets.contains(&class)) {
+                        let message = format!("class `{}` is listed twice", name.value);
+                        self.errors.push(ErrorCode::Duplicate, name.span, message);
+                    }
+                    sets.extend(class);
+                }
+                MatchText::Route(route) => routes.push(route),
+                MatchText::All(all) => conditions.push(self.read_condition(all)),
+            }
+        }
+
+        if !routes.is_empty() {
+            sets.push(self.routes.add_list(routes, &mut self.budget.steps, self.errors));
+        }
+        Matcher { sets: BitSet::new(sets), conditions: conditions.into() }
+    }
+
+    fn read_condition(&mut self, all: &[(Text, Vec<Comparison>)]) -> Condition {
+        let mut clauses = Vec::new();
+        for (key, comparisons) in all {
+            let patterns: Arc<[Pattern]> =
+                comparisons.iter().filter_map(|one| self.read_pattern(&key.value, one)).collect();
+            let values: Vec<&Text> = comparisons.iter().map(|one| &one.text).collect();
+            self.tests_absence |= values.is_empty();
+
+            clauses.push(match key.value.as_str() {
+                TIER if values.is_empty() => {
+                    self.intern_attribute(TIER);
+                    Clause::LacksTier
+                }
+                name if values.is_empty() => Clause::Lacks(self.intern_attribute(name)),
+                "class" => {
+                    let classes: Vec<RouteSetId> =
+                        values.iter().filter_map(|name| self.class_named(name)).collect();
+                    Clause::Routes(BitSet::new(classes))
+                }
+                "route" => {
+                    let routes: Vec<_> = values
+                        .iter()
+                        .filter_map(|text| matching::route(text, self.errors))
+                        .collect();
+                    let steps = &mut self.budget.steps;
+                    let set = self.routes.add_list(&routes, steps, self.errors);
+                    Clause::Routes(BitSet::new([set]))
+                }
+                TIER => {
+                    let tiers: Vec<u16> =
+                        values.iter().filter_map(|name| self.tier_named(name)).collect();
+                    self.intern_attribute(TIER);
+                    Clause::Tier(BitSet::new(tiers))
+                }
+                "method" => self.method_clause(&values, &patterns),
+                "path" => Clause::Path(patterns),
+                "limit" => {
+                    let limits: Vec<u16> =
+                        values.iter().filter_map(|name| self.limit_named(name)).collect();
+                    Clause::Limits(BitSet::new(limits))
+                }
+                name if self.is_address(name) => {
+                    Clause::Address(self.intern_attribute(name), patterns)
+                }
+                name if self.is_claim(name) => Clause::Claim(self.intern_attribute(name), patterns),
+                name => Clause::Attribute(self.intern_attribute(name), patterns),
+            });
+        }
+        Condition { clauses: clauses.into() }
+    }
+
+    fn method_clause(&mut self, values: &[&Text], patterns: &[Pattern]) -> Clause {
+        let names_head = values.iter().any(|value| value.value == "HEAD")
+            || patterns.iter().any(Pattern::is_regex_for_head);
+        if names_head {
+            self.routes.note_head_method();
+        }
+
+        // What fits `GET` fits `HEAD`, too.
+        let mut methods = patterns.to_vec();
+        if methods.iter().any(|method| method.matches(b"GET")) {
+            methods.push(Pattern::plain("HEAD"));
+        }
+        Clause::Method(methods.into())
+    }
+
+    fn read_pattern(&mut self, key: &str, comparison: &Comparison) -> Option<Pattern> {
+        Some(match &comparison.form {
+            ComparisonForm::Text => {
+                let normal = self.normal_text(key, &comparison.text);
+                match self.text.envoy.keys {
+                    DescriptorKeys::Special => Pattern::parse(&normal),
+                    DescriptorKeys::Plain => Pattern::plain(&normal),
+                }
+            }
+            ComparisonForm::Range(range) => {
+                self.ranged.insert(key.to_owned());
+                Pattern::Range(*range)
+            }
+            ComparisonForm::Regex(source) => {
+                Pattern::Regex(Arc::new(self.read_regex(key, source)?))
+            }
+        })
+    }
+
+    fn read_regex(&mut self, key: &str, source: &Text) -> Option<Regex> {
+        if self.budget.is_spent() {
+            return None;
+        }
+        lookalikes::check_regex(key, source, self.errors);
+
+        let compiled = Regex::new(&source.value, self.case_of(key));
+        let bytes = match &compiled {
+            Ok(regex) => regex.bytes(),
+            Err(RegexError::Syntax(_)) => 0,
+            Err(RegexError::TooLarge) => REGEX_AUTOMATON_BYTES_MAX,
+        };
+        let help = || "use fewer or simpler regular expressions".to_owned();
+        self.budget.take(REGEX_STEPS + bytes, source.span, help);
+
+        match &compiled {
+            Ok(regex) if regex.matches_all() => {
+                let help = "an expression may match any part of a value, unless it has `^` and `$`";
+                self.errors.warn(ErrorCode::NoMatch, source.span, "this matches every value", help);
+            }
+            Ok(_) => {}
+            Err(error @ RegexError::Syntax(_)) => {
+                self.errors.push(ErrorCode::NoMatch, source.span, error.to_string());
+            }
+            Err(error @ RegexError::TooLarge) => {
+                let help =
+                    "begin it with `^`, write `+` for long repetitions, or split it into a list";
+                self.errors.push_with_help(
+                    ErrorCode::Maximum,
+                    source.span,
+                    error.to_string(),
+                    help,
+                );
+            }
+        }
+        compiled.ok()
+    }
+
+    /// Whether the values of an attribute are addresses, so that their spelling does not count.
+    pub(super) fn is_address(&self, attribute: &str) -> bool {
+        attribute == IP && self.text.envoy.keys == DescriptorKeys::Special
+    }
+
+    /// The number of a limit that a condition names. Such a limit must not name others itself. So
+    /// there are no circles, and to ask one limit is enough.
+    fn limit_named(&mut self, name: &Text) -> Option<u16> {
+        let known = &self.limit_texts;
+        match known.binary_search_by(|limit| limit.name.value.cmp(&name.value)) {
+            Ok(index) if !self.names_other_limits[index] => return Some(index as u16),
+            Ok(_) => {
+                let message =
+                    format!("limit `{}` is itself for the requests of other limits", name.value);
+                let help = "name those limits here, too";
+                self.errors.push_with_help(ErrorCode::Misplaced, name.span, message, help);
+            }
+            // The limit may be one that could not be read.
+            Err(_) if self.text.incomplete || self.errors.is_full() => {}
+            Err(_) => {
+                let names = known.iter().map(|limit| limit.name.value.as_str());
+                let help = similar_or_all(&name.value, "limits are", names);
+                let message = format!("unknown limit `{}`", name.value);
+                self.errors.push_with_help(ErrorCode::UnknownLimit, name.span, message, help);
+            }
+        }
+        None
+    }
+
+    pub(super) fn class_named(&mut self, name: &Text) -> Option<RouteSetId> {
+        if let Ok(index) = self.classes.binary_search(&name.value.as_str()) {
+            return Some(index as RouteSetId);
+        }
+
+        if self.errors.is_full() {
+            return None;
+        }
+        let help = did_you_mean(&name.value, self.classes.iter().copied()).unwrap_or_else(|| {
+            match self.classes.as_slice() {
+                _ if Route::parse(&format!("{} *", name.value)).is_ok() => {
+                    format!("a route has a path, too: `{} *`", name.value)
+                }
+                [] => "the API has no classes; a route begins with `/` or a method".to_owned(),
+                classes => format!("classes are {}", classes.join(", ")),
+            }
+        });
+
+        self.errors.push_with_help(
+            ErrorCode::UnknownClass,
+            name.span,
+            format!("unknown class `{}`", name.value),
+            help,
+        );
+        None
+    }
+
+    pub(super) fn tier_named(&mut self, name: &Text) -> Option<u16> {
+        let known = self.tiers.list.iter().position(|tier| *tier.name == *name.value);
+        if known.is_none() && !self.errors.is_full() {
+            let names = || self.tiers.list.iter().map(|tier| &*tier.name);
+            let help = did_you_mean(&name.value, names()).unwrap_or_else(|| {
+                match names().collect::<Vec<_>>().as_slice() {
+                    [] => "the API has no tiers: `tiers = [\"free\", …]`".to_owned(),
+                    tiers => format!("tiers are {}", tiers.join(", ")),
+                }
+            });
+            self.errors.push_with_help(
+                ErrorCode::UnknownTier,
+                name.span,
+                format!("unknown tier `{}`", name.value),
+                help,
+            );
+        }
+        known.map(|index| index as u16)
+    }
+}
+
+impl Compiler<'_> {
+    pub(super) fn check_trust(&mut self) {
+        let text = self.text;
+        for attribute in text.attributes.iter().filter(|attribute| !attribute.is_verified) {
+            let Some(origin) = &attribute.origin else { continue };
+            let name = attribute.name.value.as_str();
+            let is_header = matches!(origin, Origin::Header(_));
+
+            let limit = text.limits.iter().find(|limit| {
+                let scales = limit.scale.as_ref().is_some_and(|scale| scale.by.value == name);
+                scales || (is_header && chooses_quota(name, limit))
+            });
+            let what = match limit {
+                Some(limit) => format!("quota of limit `{}`", limit.name.value),
+                None if is_header && [TIER, ACCOUNT].contains(&name) => name.to_owned(),
+                None => continue,
+            };
+
+            let message = format!("customers send {origin}, so they could choose their own {what}");
+            let help = if is_header {
+                format!("have the gateway set or remove it, and then add `{VERIFIED} = true`")
+            } else {
+                format!("write `account = true`, or a `claim` or `header` with `{VERIFIED} = true`")
+            };
+            self.errors.push_with_help(ErrorCode::Missing, attribute.name.span, message, help);
+        }
+    }
+}
+
+/// Whether an attribute chooses among a limit's quotas, or moves its windows and so renews one.
+fn chooses_quota(attribute: &str, limit: &LimitText) -> bool {
+    let mut calendar = limit.tz.iter().chain(&limit.anchor);
+    has_table_by(&limit.quotas, attribute)
+        || calendar.any(|text| text.value.strip_prefix(OF_ATTRIBUTE) == Some(attribute))
+}
+
+impl Compiler<'_> {
+    pub(super) fn check_envoy(&mut self) {
+        let Some(span) = self.text.envoy.span else { return };
+        self.check_replaces();
+        // Plain keys give a request no route or tier, so a limit that needs one would never apply.
+        if self.text.envoy.keys == DescriptorKeys::Plain && self.reads_special_keys() {
+            let message = "with plain keys, a descriptor has no route, method, path or tier";
+            let help = "the keys `method`, `path` and `tier` are the attributes `method_`, `path_` \
+                        and `tier_`";
+            self.errors.push_with_help(ErrorCode::Misplaced, span, message, help);
+        }
+    }
+
+    fn reads_special_keys(&self) -> bool {
+        let mut rules = self.rule_scopes.iter().flat_map(RuleScope::matchers);
+        let reads_route =
+            |matcher: &Matcher| matcher.reads_path() || matcher.all_sets().next().is_some();
+        !self.tiers.list.is_empty()
+            || rules.any(reads_route)
+            || self.limits.iter().any(|compiled| !compiled.needs.is_empty())
+    }
+
+    fn check_replaces(&mut self) {
+        let text = self.text;
+        let limits = text.limits.iter().map(|limit| &limit.name);
+        let codes = text.rules.iter().filter_map(|rule| rule.code.as_ref());
+        let known: BTreeSet<&str> = limits.chain(codes).map(|name| name.value.as_str()).collect();
+
+        for (name, replaced) in &text.envoy.replaces {
+            if let Some(itself) = replaced.iter().find(|other| other.value == name.value) {
+                let message = format!("`{}` cannot replace itself", name.value);
+                self.errors.push(ErrorCode::Misplaced, itself.span, message);
+            }
+            for name in replaced.iter().chain([name]) {
+                // The limit may be one that could not be read.
+                if known.contains(&*name.value) || text.incomplete || self.errors.is_full() {
+                    continue;
+                }
+
+                let help = did_you_mean(&name.value, known.iter().copied())
+                    .unwrap_or_else(|| "name a limit, or the code of a rule".to_owned());
+                let message = format!("unknown limit `{}`", name.value);
+                self.errors.push_with_help(ErrorCode::UnknownLimit, name.span, message, help);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::diff;
+    use crate::testing::{compile_text, errors_of};
+
+    fn api(settings: &str) -> String {
+        format!(
+            "schema = 1\n[api.envoy]\nlimit.a.fixed = '1/s'\nlimit.b.fixed = '2/s'\n{settings}\n"
+        )
+    }
+
+    #[test]
+    fn settings_that_could_never_work_are_errors() {
+        for (settings, expected) in [
+            ("envoy.keys = 'raw'", "unknown value `raw`"),
+            ("envoy.first = true", "unknown key `first`"),
+            ("envoy.replaces.a = ['c']", "unknown limit `c`"),
+            ("envoy.replaces.c = 'a'", "unknown limit `c`"),
+            ("envoy.replaces.a = 'a'", "`a` cannot replace itself"),
+            ("envoy.keys = 'plain'\ndeny.when = '/a'", "with plain keys"),
+            ("envoy.keys = 'plain'\ntiers = ['free']", "with plain keys"),
+            ("envoy.keys = 'plain'\nlimit.c = { per = ['path'], level = 1 }", "with plain keys"),
+        ] {
+            let found = errors_of(&api(settings));
+            assert!(found.len() == 1 && found[0].starts_with(expected), "{settings}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn show_and_diff_have_the_settings() {
+        let settings = "envoy = { keys = 'plain', descriptors = 'first', replaces.a = 'b' }";
+        let (old, new) = (compile_text(&api("")), compile_text(&api(settings)));
+        assert_eq!((old.language(), new.language()), (1, 4));
+        let shown = "api envoy\n  envoy.keys         plain\n  envoy.descriptors  first\n  \
+                     envoy.replaces     a over b\n";
+        assert!(new.show().starts_with(shown), "{}", new.show());
+        assert_eq!(
+            diff(&old, &new).iter().map(ToString::to_string).collect::<Vec<_>>(),
+            ["envoy: ~ api: envoy.keys special → plain · envoy.descriptors all → first · \
+              envoy.replaces none → a over b"]
+        );
+    }
+
+    #[test]
+    fn a_test_of_plain_keys_needs_no_route() {
+        let policy = compile_text(
+            "schema = 1\n[api.a]\nenvoy.keys = 'plain'\n\
+             limit.l = { on = { ip = '10.0.0.0/8' }, per = ['path_'], level = 1 }\n\
+             [[test]]\napi = 'a'\nsteps = [\n\
+             { send = 'ip=10.0.0.1 path_=/a', times = 2, expect = 'allow' },\n\
+             { send = 'ip=10.0.0.0/8 path_=/a', expect = 'allow' },\n\
+             { send = 'ip=10.0.0.0/8 path_=/a/', expect = 'allow' },\n\
+             { send = 'GET / ip=10.0.0.0/8 path_=/a', expect = 'deny l' },\n]\n",
+        );
+        let report = policy.run_tests();
+        assert!(report.tests.len() == 1 && report.failed() == 0, "{report:?}");
     }
 }

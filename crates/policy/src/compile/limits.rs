@@ -2,44 +2,78 @@
 //!
 //! For example, `calendar = "100/day, 2000/month"` becomes two [`Limit`]s with the same name and
 //! `number`, and different ids. Conditions, keys and costs are compiled once for both.
+//!
+//! # Windows
+//!
+//! Compiles the windows of a limit: their quotas, their place in the calendar, and what identifies
+//! their counters.
+//!
+//! `calendar = "100/day, 2000/month"` has two windows. An [`Anchor`] says where a calendar window
+//! begins: with `anchor = 28`, a month runs from one 28th to the next.
+//!
+//! # Keys
+//!
+//! Compiles `per`: each of its entries, such as `user` or `ip/64`, becomes one [`KeyPart`].
+
+use std::collections::{BTreeMap, HashSet};
 
 use tollkeeper_engine::charge::{ChargeOn, LimitId};
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::key::LimitSpace;
 use tollkeeper_engine::kinds::{Period, UNLIMITED};
 use tollkeeper_engine::memory::Share;
-use tollkeeper_engine::quota::{Kind, Quota};
+use tollkeeper_engine::quota::{Align, Kind, Quota};
 use tollkeeper_engine::reservation::Unsettled;
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_engine::totals::UNLISTED_KEEP;
 
 use crate::compiled::{LimitInfo, Policy};
+use crate::datetime::{Anchor, Zone};
 use crate::fingerprint::Fingerprint;
 use crate::maxima::LIMITS_MAX;
+use crate::runtime::address::KeyBits;
 use crate::runtime::answer::NoShare;
 use crate::runtime::bit_set::BitSet;
+use crate::runtime::calendar::{CalendarWindow, Setting};
 use crate::runtime::capacity::Capacity;
-use crate::runtime::key::KeyPart;
+use crate::runtime::entries::{ENTRY, Entries};
+use crate::runtime::identities::{TRANSITION, identity_index_number};
+use crate::runtime::key::{KeyPart, NamedSets};
 use crate::runtime::key_scheme::KeyScheme;
 use crate::runtime::limit::{Alerts, ChainRole, Charging, Limit, Retention};
 use crate::runtime::matcher::{Condition, Matcher};
 use crate::runtime::name::shown_parts;
 use crate::runtime::pricing::Pricing;
+use crate::runtime::router::RouteSetId;
 use crate::runtime::scale::{Scale, multiplied};
 use crate::runtime::scope::Scope;
 use crate::runtime::sum::Summand;
 use crate::runtime::values::Values;
+use crate::text::attribute::ENDPOINT;
 use crate::text::code::ErrorCode;
-use crate::text::document::{LimitText, REQUESTS};
-use crate::text::quota::QuotaText;
-use crate::text::value_tree::Selector;
+use crate::text::comparison::Comparison;
+use crate::text::document::{LimitText, MatchText, REQUESTS};
+use crate::text::error::{Span, TextProblem, did_you_mean};
+use crate::text::keys::is_name;
+use crate::text::quota::{QuotaText, WindowKind, period_name};
+use crate::text::route::Route;
+use crate::text::tree::Text;
+use crate::text::value_tree::{OTHERS, Selector, ValueTree};
 use crate::text::words::AnswerFrom;
 
-use super::chains::ChainPosition;
+use super::billing::ChainPosition;
+use super::budget::{ENTRY_STEPS, KEY_STEPS};
 use super::customers::Customers;
 use super::handles::RouteNeeds;
+use super::routes::WrittenSet;
 use super::values::ResolvedTree;
-use super::windows::{LimitWindow, period_of, window_identity};
 use super::{ApiLimit, Compiler, TIER};
+
+/// The time zone of calendar windows if the policy names none.
+const ZONE_DEFAULT: &str = "UTC";
+
+/// Begins a setting that the request brings: `attr.NAME`.
+pub(super) const OF_ATTRIBUTE: &str = "attr.";
 
 /// What is compiled once for all windows of a limit. [`Limit`] explains the fields.
 struct CommonToWindows<'a> {
@@ -376,4 +410,546 @@ impl Compiler<'_> {
             self.errors.push(ErrorCode::Cost, text.quota_span, message);
         }
     }
+}
+
+/// One window of a limit, with its quota for each request.
+pub(super) struct LimitWindow {
+    pub(super) kind: WindowKind,
+    pub(super) name: String,
+    pub(super) quotas: Values<Option<Quota>>,
+}
+
+impl Compiler<'_> {
+    /// Splits the quotas by window. `None` if that would exceed the budget.
+    fn windows(
+        &mut self,
+        text: &LimitText,
+        quotas: &ResolvedTree<QuotaText>,
+    ) -> Option<Vec<LimitWindow>> {
+        let name = &text.name.value;
+        let kinds = window_kinds(quotas);
+        let values = quotas.leaves().len();
+
+        let help = || {
+            format!(
+                "limit `{name}` has {} windows, and each has {values} values; give quotas with \
+                 other windows a limit of their own",
+                kinds.len()
+            )
+        };
+        if !self.budget.take(kinds.len() * values * ENTRY_STEPS, text.name.span, help) {
+            return None;
+        }
+        Some(limit_windows(text, quotas, kinds))
+    }
+
+    /// The limit's anchor, if it is valid for one of the windows.
+    pub(super) fn anchor(&mut self, text: &LimitText, periods: &[Period]) -> Option<Box<str>> {
+        let anchor = text.anchor.as_ref()?;
+        let value = anchor.value.as_str();
+
+        if let Some(name) = value.strip_prefix(OF_ATTRIBUTE) {
+            // One date suits months, quarters and years.
+            let has_short_period =
+                periods.iter().any(|period| matches!(period, Period::Day | Period::Week));
+            if periods.len() > 1 && has_short_period {
+                let message = format!(
+                    "a request has one value for `{name}`, but this limit has {} periods",
+                    periods.len()
+                );
+                let help = "give each period a limit of its own";
+                self.errors.push_with_help(ErrorCode::Anchor, anchor.span, message, help);
+            }
+
+            if !is_name(name) {
+                self.errors.push(
+                    ErrorCode::Name,
+                    anchor.span,
+                    format!("`{name}` is not a valid attribute name"),
+                );
+                return None;
+            }
+            return Some(value.into());
+        }
+
+        if periods.iter().any(|period| period.is_long())
+            && periods.contains(&Period::Month)
+            && let Some(Anchor::Day(day)) = Anchor::parse(Period::Month, value)
+        {
+            let message = format!("`{day}` does not say in which month a quarter or year begins");
+            let help = format!("write \"january {day}\"");
+            self.errors.push_with_help(ErrorCode::Anchor, anchor.span, message, help);
+            return None;
+        }
+
+        if periods.iter().all(|period| Anchor::parse(*period, value).is_none()) {
+            let message = format!("`{value}` is not an anchor for these windows");
+            let help = "a month begins on a day 1 to 31, a week on a weekday such as \"monday\", \
+                        a day at an hour 0 to 23 or a time such as \"13:40\", a quarter or year on \
+                        a date such as \"april 6\"";
+            self.errors.push_with_help(ErrorCode::Anchor, anchor.span, message, help);
+            return None;
+        }
+        Some(value.into())
+    }
+
+    /// How a window follows the calendar. `None` if it does not, or after an error.
+    pub(super) fn calendar(
+        &mut self,
+        text: &LimitText,
+        kind: WindowKind,
+        anchor: Option<&str>,
+    ) -> Option<CalendarWindow> {
+        let period = period_of(kind)?;
+        let zone_name = text.tz.as_ref().map_or(ZONE_DEFAULT, |tz| &tz.value);
+        let zone = self.zone(text, zone_name)?;
+
+        let fixed = anchor.and_then(|anchor| Anchor::parse(period, anchor));
+        let anchor_at = match anchor.and_then(|anchor| anchor.strip_prefix(OF_ATTRIBUTE)) {
+            Some(name) => Setting::Slot(self.intern_attribute(name)),
+            None => Setting::Fixed(fixed.unwrap_or(Anchor::default_of(period))),
+        };
+
+        let mut spec = Fingerprint::new();
+        spec.part(&[period as u8]).part(zone_name.as_bytes());
+        spec.part(format!("{anchor_at:?}").as_bytes());
+
+        let anchor_name = match &anchor_at {
+            Setting::Fixed(fixed) => fixed.spelling(period),
+            Setting::Slot(_) => anchor.unwrap_or_default().to_owned(),
+        };
+        let identity_index_name =
+            format!("{TRANSITION}{} {zone_name} {anchor_name}", period_name(period));
+        Some(CalendarWindow {
+            spec: spec.finish(),
+            period,
+            zone,
+            anchor: anchor_at,
+            identity_index: identity_index_number(&self.text.name.value, &identity_index_name),
+            identity_index_name: identity_index_name.into(),
+        })
+    }
+
+    /// The time zone with this name, or the attribute that has it.
+    fn zone(&mut self, text: &LimitText, name: &str) -> Option<Setting<Zone>> {
+        const ABBREVIATION_BYTES_MAX: usize = 4;
+        const HELP: &str = "zones are called as in \"America/New_York\" and \"UTC\"; \"attr.NAME\" \
+                            takes it from the request";
+
+        if let Some(attribute) = name.strip_prefix(OF_ATTRIBUTE)
+            && is_name(attribute)
+        {
+            return Some(Setting::Slot(self.intern_attribute(attribute)));
+        }
+        if let Some(zone) = Zone::named(name) {
+            return Some(Setting::Fixed(zone));
+        }
+
+        // One letter makes another abbreviation: `PST` is not a misspelt `EST`.
+        let similar = did_you_mean(name, Zone::names().iter().map(String::as_str))
+            .filter(|_| name.len() > ABBREVIATION_BYTES_MAX);
+        let help = similar.unwrap_or_else(|| HELP.to_owned());
+
+        let span = text.tz.as_ref().map_or(text.name.span, |tz| tz.span);
+        let message = format!("unknown time zone `{name}`");
+        self.errors.push_with_help(ErrorCode::UnknownZone, span, message, help);
+        None
+    }
+}
+
+fn period_of(kind: WindowKind) -> Option<Period> {
+    let WindowKind::Period(number) = kind else { return None };
+    Period::of_number(number.into())
+}
+
+/// All windows that any value of a limit names, the shortest first, with their names.
+fn window_kinds(quotas: &ResolvedTree<QuotaText>) -> BTreeMap<WindowKind, String> {
+    let mut kinds = BTreeMap::new();
+    for leaf in quotas.leaves() {
+        let QuotaText::Windows(windows) = leaf else { continue };
+        for window in windows {
+            kinds.entry(window.kind).or_insert_with(|| window.name.clone());
+        }
+    }
+    if kinds.is_empty() {
+        kinds.insert(WindowKind::None, String::new());
+    }
+    kinds
+}
+
+fn limit_windows(
+    text: &LimitText,
+    quotas: &ResolvedTree<QuotaText>,
+    kinds: BTreeMap<WindowKind, String>,
+) -> Vec<LimitWindow> {
+    let mut windows = Vec::new();
+    for (kind, name) in kinds {
+        let quotas = quotas.values(&mut |leaf| quota_in_window(text, leaf, kind));
+        windows.push(LimitWindow { kind, name, quotas });
+    }
+    windows
+}
+
+/// What one value of a limit allows in a window. `None` if it leaves the window out.
+fn quota_in_window(text: &LimitText, value: &QuotaText, kind: WindowKind) -> Option<Quota> {
+    match value {
+        QuotaText::Unlimited => Some(text.quota_context.unlimited(kind)),
+        QuotaText::Blocked | QuotaText::Zero => Some(Quota::Blocked(text.kind)),
+        QuotaText::Windows(windows) => {
+            windows.iter().find(|window| window.kind == kind).map(|window| window.quota)
+        }
+    }
+}
+
+/// What tells the counters of this window from others. It is part of the key, so counters start
+/// anew when it changes.
+///
+/// The quota is not part of it: a new quota keeps the usage. Length, alignment, zone and anchor
+/// are. The name and the order of windows are not, so a limit may get a second window and keep the
+/// first.
+pub(super) fn window_identity(text: &LimitText, kind: WindowKind, periods: &[Period]) -> String {
+    match kind {
+        WindowKind::None => String::new(),
+        WindowKind::Length(length) if text.kind == Kind::Fixed => {
+            let align = match text.quota_context.align {
+                Align::Clock => "clock",
+                Align::First => "first",
+            };
+            format!("{} ns {align}", length.get())
+        }
+        WindowKind::Length(length) => format!("{} ns", length.get()),
+        WindowKind::Period(_) => {
+            let Some(period) = period_of(kind) else { return String::new() };
+            let zone = text.tz.as_ref().map_or(ZONE_DEFAULT, |tz| &tz.value);
+            let anchor = text.anchor.as_ref().map_or("", |anchor| &anchor.value);
+            let anchor = anchor_identity(anchor, period, periods);
+            format!("{} {zone} {anchor}", period_name(period)).trim_end().to_owned()
+        }
+    }
+}
+
+/// The anchor in the identity of the window of `period`, in a limit with the windows of `periods`.
+///
+/// Stored counters of days, weeks and months have a number, a weekday or an attribute as it was
+/// written, even if it does not suit their period. So these stay, and a time or a date becomes the
+/// number that means the same, if there is one.
+fn anchor_identity(text: &str, period: Period, periods: &[Period]) -> String {
+    let is_time_or_date = periods.iter().any(|period| {
+        matches!(Anchor::parse(*period, text), Some(Anchor::Minute(..) | Anchor::Date(..)))
+    });
+    let stays_as_written = text.starts_with(OF_ATTRIBUTE) || !(period.is_long() || is_time_or_date);
+    if stays_as_written {
+        return text.to_owned();
+    }
+
+    if let Some(anchor) = Anchor::parse(period, text) {
+        return anchor.spelling(period);
+    }
+    if period.is_long() {
+        return String::new();
+    }
+
+    // The anchor is for another window. In a limit with days and months, `may 28` must give the day
+    // the same identity as `28` does. But `may 13` must not give it that of `13`, which would also
+    // make days begin at 13:00.
+    let mut spellings =
+        periods.iter().filter_map(|other| Some(Anchor::parse(*other, text)?.spelling(*other)));
+    let number = spellings
+        .find(|number| number.parse::<u8>().is_ok() && Anchor::parse(period, number).is_none());
+    number.unwrap_or_default()
+}
+
+impl Compiler<'_> {
+    fn read_per(
+        &mut self,
+        text: &LimitText,
+        quotas: &ResolvedTree<QuotaText>,
+        costs: &ResolvedTree<u64>,
+    ) -> Box<[KeyPart]> {
+        let mut parts = Vec::new();
+        for part in &text.per {
+            parts.extend(match part.value.split_once('/') {
+                Some((name, ENTRY)) => self.entry(part, name, text, quotas, costs),
+                Some((name, bits)) => self.network(part, name, bits),
+                None => self.part(part, text),
+            });
+        }
+        parts.into()
+    }
+
+    /// Compiles an address with its first bits, such as `ip/64`.
+    fn network(&mut self, part: &Text, name: &str, bits: &str) -> Option<KeyPart> {
+        if bits == "32" {
+            let message = format!("`{name}/32` counts all IPv6 addresses of a provider as one");
+            let help = format!("write `{name}/64`, or `{name}/32/32` if you mean that");
+            self.errors.tolerate(ErrorCode::AddressKey, part.span, message, help);
+        }
+
+        let bits = key_bits(name, bits).map_err(|problem| {
+            self.errors.push_problem(ErrorCode::AddressKey, part.span, problem);
+        });
+        Some(KeyPart::Address { slot: self.intern_attribute(name), bits: bits.ok()? })
+    }
+
+    /// Compiles an entry of `per` that has no `/`.
+    fn part(&mut self, part: &Text, text: &LimitText) -> Option<KeyPart> {
+        let name = part.value.as_str();
+
+        if let Some(segment) = name.strip_prefix(':') {
+            return self.segment(part, segment, text);
+        }
+
+        Some(match name {
+            "method" => KeyPart::Method,
+            "path" => KeyPart::Path,
+            ENDPOINT => {
+                if self.declared(ENDPOINT).is_none() {
+                    let message = "`/search` and `/Search` get a counter each, though many servers \
+                                   take them for one route";
+                    let help = "add `attribute.endpoint.ignore_case = true` to the API, or `false` \
+                                if your server tells them apart";
+                    self.errors.warn(ErrorCode::Key, part.span, message, help);
+                }
+                KeyPart::Endpoint
+            }
+            TIER => {
+                if self.tiers.list.is_empty() {
+                    let help = "name them: `tiers = [\"free\", …]`";
+                    self.errors.push_with_help(
+                        ErrorCode::UnknownTier,
+                        part.span,
+                        "the API has no tiers",
+                        help,
+                    );
+                }
+                KeyPart::Tier { slot: self.intern_attribute(TIER) }
+            }
+            "class" => {
+                let sets = self.classes_of(text);
+                KeyPart::Set(self.sets_with_counters(part, sets, text)?)
+            }
+            "route" => {
+                let sets = self.routes_of(text);
+                KeyPart::Set(self.sets_with_counters(part, sets, text)?)
+            }
+            name if self.is_address(name) => KeyPart::Ip(self.intern_attribute(name)),
+            name => KeyPart::Slot(self.intern_attribute(name)),
+        })
+    }
+
+    /// Compiles `NAME/entry` in `per`, by the tables of the quota, or else by those of the cost.
+    fn entry(
+        &mut self,
+        part: &Text,
+        name: &str,
+        text: &LimitText,
+        quotas: &ResolvedTree<QuotaText>,
+        costs: &ResolvedTree<u64>,
+    ) -> Option<KeyPart> {
+        let slot = self.intern_attribute(name);
+        let others = OTHERS.as_bytes().into();
+        let names = if has_table_by(&text.quotas, name) {
+            quotas.entry_names(slot, &others)
+        } else if has_table_by(&text.costs, name) {
+            costs.entry_names(slot, &others)
+        } else {
+            let message = format!("`{}` in `per` needs a table by `{name}`", part.value);
+            let help = format!(
+                "write `{}.attr.{name} = {{ \"a-*\" = …, \"*\" = … }}`; for a table by tier, class \
+                 or route, put that word into `per`",
+                text.kind.name()
+            );
+            self.errors.push_with_help(ErrorCode::Key, part.span, message, help);
+            return None;
+        };
+
+        Some(KeyPart::Entry(Box::new(Entries { slot, names: names.values(&mut Clone::clone) })))
+    }
+
+    /// The classes or routes that get a counter each, the narrowest first.
+    fn sets_with_counters(
+        &mut self,
+        part: &Text,
+        sets: Vec<(RouteSetId, String)>,
+        text: &LimitText,
+    ) -> Option<NamedSets> {
+        if sets.is_empty() {
+            let name = &part.value;
+            let message = format!("`{name}` in `per` needs a {name}, but there is none");
+            let help = "name routes in `on`, or define a class; \"endpoint\" needs neither";
+            self.errors.push_with_help(ErrorCode::Key, part.span, message, help);
+            return None;
+        }
+
+        let order = self.narrowest_first(&sets, part.span, text)?;
+        let named = order.into_iter().map(|index| {
+            let (set, name) = &sets[index];
+            (*set, name.as_bytes().into())
+        });
+        Some(named.collect())
+    }
+
+    /// Orders the classes or routes in a limit's key.
+    fn narrowest_first(
+        &mut self,
+        sets: &[(RouteSetId, String)],
+        span: Span,
+        text: &LimitText,
+    ) -> Option<Vec<usize>> {
+        let name = &text.name.value;
+        let help = || {
+            format!(
+                "`per` of limit `{name}` tells {} classes or routes apart, and other limits do the \
+                 same; name in `on` those that the limit is for",
+                sets.len()
+            )
+        };
+        if !self.budget.take(sets.len() * KEY_STEPS, text.name.span, help) {
+            return None;
+        }
+
+        let sets: Vec<_> = sets
+            .iter()
+            .map(|(set, name)| WrittenSet { set: *set, span, name: name.clone() })
+            .collect();
+        Some(self.routes.narrowest_first(&sets, &mut self.budget.steps, self.errors))
+    }
+
+    /// Compiles a segment of the path, such as `:id`.
+    fn segment(&mut self, part: &Text, segment: &str, text: &LimitText) -> Option<KeyPart> {
+        let sets = self.routes_of(text);
+        let mut segments = Vec::new();
+        for (set, name) in &sets {
+            let route = self.routes.routes_of(*set).first();
+            match route.and_then(|route| route.parameter(segment)) {
+                Some(parameter) => segments.push((*set, parameter)),
+                None => {
+                    let message = format!("route `{name}` has no segment `:{segment}`");
+                    let help = "every route of the limit must have the segment";
+                    self.errors.push_with_help(ErrorCode::Segment, part.span, message, help);
+                    return None;
+                }
+            }
+        }
+
+        if segments.is_empty() {
+            let message = format!("`:{segment}` is a segment of a route, but the limit has none");
+            let help = format!("name the routes: `on = \"/things/:{segment}\"`");
+            self.errors.push_with_help(ErrorCode::Segment, part.span, message, help);
+            return None;
+        }
+
+        let order = self.narrowest_first(&sets, part.span, text)?;
+        Some(KeyPart::Segment(order.into_iter().map(|index| segments[index].clone()).collect()))
+    }
+
+    /// The classes that a limit names, or all classes if it names none.
+    fn classes_of(&mut self, text: &LimitText) -> Vec<(RouteSetId, String)> {
+        let mut names: Vec<&str> = Vec::new();
+        for entry in text.on.iter().flatten() {
+            match entry {
+                MatchText::Class(name) => names.push(&name.value),
+                MatchText::Route(_) => {}
+                MatchText::All(all) => names.extend(values_of(all, "class")),
+            }
+        }
+        for branch in text.quotas.branches() {
+            if branch.by == Selector::Class {
+                names.extend(branch.entries.iter().map(|(key, _)| key.value.as_str()));
+            }
+        }
+
+        if names.is_empty() {
+            names = self.classes.clone();
+        }
+
+        names.cold_sort();
+        names.dedup();
+        let find = |name: &str| self.classes.binary_search(&name).ok();
+        names
+            .into_iter()
+            .filter_map(|name| find(name).map(|set| (set as RouteSetId, name.to_owned())))
+            .collect()
+    }
+
+    /// The routes that a limit names, also those of classes that it names. If it names neither, the
+    /// routes of all classes.
+    fn routes_of(&mut self, text: &LimitText) -> Vec<(RouteSetId, String)> {
+        let mut routes: Vec<Route> = Vec::new();
+        for entry in text.on.iter().flatten() {
+            match entry {
+                MatchText::Class(_) => {}
+                MatchText::Route(route) => routes.push(route.route.clone()),
+                MatchText::All(all) => routes
+                    .extend(values_of(all, "route").filter_map(|route| Route::parse(route).ok())),
+            }
+        }
+
+        for branch in text.quotas.branches() {
+            if branch.by == Selector::Route {
+                let keys = branch.entries.iter().filter(|(key, _)| key.value != OTHERS);
+                routes.extend(keys.filter_map(|(key, _)| Route::parse(&key.value).ok()));
+            }
+        }
+
+        if names_class(text) || routes.is_empty() {
+            for (class, _) in self.classes_of(text) {
+                routes.extend(self.routes.routes_of(class).iter().cloned());
+            }
+        }
+
+        let mut known = HashSet::new();
+        let mut found: Vec<(RouteSetId, String)> = Vec::new();
+        for route in routes {
+            let set = self.routes.single(&route, text.name.span, self.errors);
+            if known.insert(set) {
+                found.push((set, route.text().to_owned()));
+            }
+        }
+        found
+    }
+}
+
+/// Whether a limit names a class, in `on` or in a table of its quotas.
+fn names_class(text: &LimitText) -> bool {
+    let in_condition = text.on.iter().flatten().any(|entry| match entry {
+        MatchText::Class(_) => true,
+        MatchText::Route(_) => false,
+        MatchText::All(all) => values_of(all, "class").next().is_some(),
+    });
+    in_condition || text.quotas.branches().iter().any(|table| table.by == Selector::Class)
+}
+
+/// Reads how many bits of an address count: `64` for IPv6, or `24/56` for IPv4 and IPv6.
+fn key_bits(name: &str, text: &str) -> Result<KeyBits, TextProblem> {
+    let bits: Vec<Option<u8>> = text.split('/').map(|bits| bits.parse().ok()).collect();
+    match *bits {
+        // So few bits are meant for IPv4. With IPv6 they would join the customers of a provider.
+        [Some(v4 @ 1..=31)] => Err(TextProblem::new(format!(
+            "`{name}/{v4}` does not say how many bits of an IPv6 address count"
+        ))
+        .with_help(format!(
+            "write `{name}/{v4}/56` for {v4} bits of IPv4 addresses, and 56 of IPv6 addresses"
+        ))),
+        [Some(v6 @ 32..=128)] => Ok(KeyBits { v4: 32, v6 }),
+        [Some(v4 @ 1..=32), Some(v6 @ 1..=128)] => Ok(KeyBits { v4, v6 }),
+        _ => {
+            Err(TextProblem::new(format!("`{name}/{text}` is not an address with its first bits"))
+                .with_help(format!(
+                    "`{name}/64` is all of an IPv4 address and 64 bits of an IPv6 address, and \
+                 `{name}/24/56` is 24 and 56 bits"
+                )))
+        }
+    }
+}
+
+pub(super) fn has_table_by<T>(tree: &ValueTree<T>, attribute: &str) -> bool {
+    tree.branches().iter().any(|table| {
+        matches!(table.by, Selector::Attribute | Selector::Range) && table.at.value == attribute
+    })
+}
+
+fn values_of<'t>(all: &'t [(Text, Vec<Comparison>)], key: &str) -> impl Iterator<Item = &'t str> {
+    let of_key = all.iter().filter(move |(known, _)| known.value == key).collect::<Vec<_>>();
+    of_key.into_iter().flat_map(|(_, values)| values.iter().map(|value| value.text.value.as_str()))
 }

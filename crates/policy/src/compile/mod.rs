@@ -9,32 +9,29 @@
 //!
 //! The compiler also finds errors that take more than one line to see, such as a tier without a
 //! value, or two routes that overlap.
+//!
+//! # Language versions
+//!
+//! Finds the version of the policy language that an API needs.
+//! [`Policy::language`](crate::Policy::language) lists what each version adds.
 
 mod attributes;
-mod balances;
+mod billing;
 mod budget;
-mod chains;
 mod customers;
-mod envoy;
 mod handles;
-mod language;
 mod limits;
-mod matching;
 pub(crate) mod overrides;
-mod per;
 mod placeholders;
 mod reply;
 mod routes;
-mod scale;
-mod sum;
 mod template;
-mod trust;
 mod values;
-mod windows;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use tollkeeper_engine::charge::ChargeOn;
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::key::Seed;
 
@@ -42,6 +39,7 @@ use crate::compiled::{Policy, Source};
 use crate::fingerprint::Fingerprint;
 use crate::maxima::{ATTRIBUTES_MAX, HANDLE_LIMITS_MAX, HANDLES_MAX, POLICY_BYTES_MAX, RULES_MAX};
 use crate::runtime::limit::Limit;
+use crate::runtime::reply::ReplyTemplates;
 use crate::runtime::rules::{Rule, RuleScope};
 use crate::runtime::tiers::Tier;
 use crate::script::compile::Lines;
@@ -49,11 +47,12 @@ use crate::text::code::ErrorCode;
 use crate::text::document::{ApiText, Document, LimitText, MatchText, TestText};
 use crate::text::error::{Errors, LoadErrors, Span};
 use crate::text::keys::report_if_too_many;
-use crate::text::words::{Mode, RuleEffect};
+use crate::text::limit::HIDDEN_BY_LIMITS;
+use crate::text::words::{Mode, RuleEffect, WhenUnavailable};
 use crate::{script, text};
 
+use billing::ChainPosition;
 use budget::Budget;
-use chains::ChainPosition;
 use customers::Customers;
 use handles::RouteNeeds;
 use routes::RouteSets;
@@ -135,7 +134,7 @@ impl Policy {
         // far it covers the compiled tables. Readers have noted in `errors` the syntax that older
         // versions refuse, and some settings show only in the parsed text.
         let needed_by_syntax = errors.language_min;
-        let needed_by_texts = apis.iter().map(language::of_text).fold(needed_by_syntax, u8::max);
+        let needed_by_texts = apis.iter().map(of_text).fold(needed_by_syntax, u8::max);
         self.language = self.language.max(needed_by_texts);
         self.index_handles();
     }
@@ -455,6 +454,88 @@ fn names_limits(limit: &LimitText) -> bool {
         MatchText::All(all) => all.iter().any(|(key, _)| key.value == "limit"),
         MatchText::Class(_) | MatchText::Route(_) => false,
     })
+}
+
+impl Compiler<'_> {
+    /// The version that the compiled limits, routes and replies need.
+    fn language_needed(&self, reply: &ReplyTemplates) -> u8 {
+        let limits = &self.text.limits;
+        let notifies = limits.iter().any(|limit| !limit.notify.is_empty());
+
+        if self.needs_language_5() {
+            5
+        } else if limits.iter().any(needs_language_3) {
+            3
+        } else if self.routes.are_ordered_by_path || notifies || reply.needs_language_2() {
+            2
+        } else {
+            1
+        }
+    }
+
+    fn needs_language_5(&self) -> bool {
+        let mut limits = self.limits.iter().map(|compiled| &compiled.limit);
+        let has_free_requests = limits.clone().any(|limit| limit.pricing.costs.all().contains(&0));
+        let has_entry_keys = limits.any(|limit| limit.keys.entries().next().is_some());
+        let delays = self.text.limits.iter().any(|limit| limit.delay.is_some());
+
+        has_free_requests
+            || has_entry_keys
+            || delays
+            || self.routes.router().names_head
+            || self.tests_absence
+    }
+}
+
+/// The version that the keys and names in an API's text need.
+fn of_text(api: &ApiText) -> u8 {
+    if api.limits.iter().any(needs_language_8) {
+        8
+    } else if api.limits.iter().any(needs_language_7) {
+        7
+    } else if needs_language_6(api) {
+        6
+    } else if api.names_answer() || !api.attributes.is_empty() {
+        5
+    } else if needs_language_4(api) {
+        4
+    } else {
+        1
+    }
+}
+
+fn needs_language_3(limit: &LimitText) -> bool {
+    limit.unsettled.is_some() || limit.charge == ChargeOn::PastUse
+}
+
+/// Whether an API has `envoy`, or a name that is reserved up to version 3 of the language.
+fn needs_language_4(api: &ApiText) -> bool {
+    api.envoy.span.is_some()
+        || text::api::is_reserved(&api.name.value)
+        || api.limits.iter().any(|limit| HIDDEN_BY_LIMITS.contains(&&*limit.name.value))
+}
+
+fn needs_language_6(api: &ApiText) -> bool {
+    let mut limits = api.limits.iter();
+    api.attributes.iter().any(|attribute| attribute.needs_language_6)
+        || api.headers.preset.is_some_and(|preset| preset.name == "ietf-12")
+        || limits.any(|limit| {
+            limit.when_unavailable == Some(WhenUnavailable::Local)
+                || limit.clears.is_some()
+                || limit.keep.is_some()
+                || limit.otherwise.is_some()
+        })
+}
+
+fn needs_language_7(limit: &LimitText) -> bool {
+    limit.final_after.is_some()
+        || !limit.parts.is_empty()
+        || limit.is_payment()
+        || limit.payment.names_split
+}
+
+fn needs_language_8(limit: &LimitText) -> bool {
+    limit.is_payment() && limit.charge == ChargeOn::Report
 }
 
 #[cfg(test)]

@@ -1,19 +1,41 @@
+//! Compiles the billing features of a policy: chains of limits, prepaid balances, and weighted sums
+//! of meters.
+//!
+//! # Chains
+//!
 //! Compiles `otherwise`, and refuses the [chains](tollkeeper_engine::chain) that the engine could
 //! not keep exact.
+//!
+//! # Balances
+//!
+//! What the keys of balances derive from. Stored balances depend on these words, so they never
+//! change.
+//!
+//! # Sums
+//!
+//! Compiles the weights of a meter that is a sum.
+//!
+//! If `tokens` is the sum of `input` with weight 1 and `output` with weight 4, then 100 of input
+//! and 10 of output cost 140 tokens.
 
 use tollkeeper_engine::chain::LINKS_MAX;
 use tollkeeper_engine::charge::ChargeOn;
 use tollkeeper_engine::quota::Kind;
+use tollkeeper_engine::reservation::Weight;
 use tollkeeper_engine::time::Nanos;
 
 use crate::runtime::limit::Limit;
 use crate::runtime::matcher::{Clause, Matcher, Pattern};
+use crate::runtime::sum::Summand;
+use crate::runtime::values::Values;
+use crate::text::attribute::Origin;
 use crate::text::code::ErrorCode;
 use crate::text::document::{LimitText, REQUESTS};
 use crate::text::error::similar_or_all;
 use crate::text::words::Mode;
 
 use super::Compiler;
+use super::budget::ENTRY_STEPS;
 
 /// Where `otherwise` puts a limit.
 #[derive(Clone, Copy, Default)]
@@ -232,4 +254,49 @@ fn cases(on: Option<&Matcher>) -> Vec<Vec<Clause>> {
     let Some(on) = on else { return vec![Vec::new()] };
     let by_route = (!on.sets.is_empty()).then(|| vec![Clause::Routes(on.sets.clone())]);
     on.conditions.iter().map(|condition| condition.clauses.to_vec()).chain(by_route).collect()
+}
+
+impl Compiler<'_> {
+    /// What a balance has in place of a window's identity: its first name, its meter, and the
+    /// normal form of each attribute in `per`. Another form would give a customer another key.
+    pub(super) fn balance_identity(&self, text: &LimitText) -> String {
+        let meter = text.meter.as_ref().map_or(REQUESTS, |meter| &meter.value);
+        let mut words = vec![text.key_name(), meter];
+
+        for part in &text.per {
+            words.push(match self.declared(&part.value) {
+                Some(declared) if declared.origin == Some(Origin::Host) => "host",
+                Some(declared) if declared.ignores_case => "lowercase",
+                _ if self.is_address(&part.value) => "address",
+                _ => "verbatim",
+            });
+        }
+        words.join(" ")
+    }
+}
+
+impl Compiler<'_> {
+    /// The summands of a limit's meter: none unless it is a sum, and `None` after an error. Their
+    /// field `meter` stays 0 until a handle numbers its meters.
+    pub(super) fn read_summands(&mut self, text: &LimitText) -> Option<Vec<Summand>> {
+        let Some(sum) = text.meter.as_ref().filter(|_| !text.parts.is_empty()) else {
+            return Some(Vec::new());
+        };
+
+        let what = format!("meter `{}`", sum.value);
+        let count: usize = text.parts.iter().map(|summand| summand.weights.leaves().len()).sum();
+        let help = || format!("{what} has {count} weights, and each of its limits has a copy");
+        if !self.budget.take(count * ENTRY_STEPS, text.name.span, help) {
+            return None;
+        }
+
+        // A request may also give an amount of the sum itself, which counts unchanged.
+        let weights = Values::Same(Weight::ONE);
+        let mut summands = vec![Summand { name: sum.value.as_str().into(), meter: 0, weights }];
+        for part in &*text.parts {
+            let weights = self.read_tree(&part.weights, &what)?.values(&mut |weight| *weight);
+            summands.push(Summand { name: part.meter.value.as_str().into(), meter: 0, weights });
+        }
+        Some(summands)
+    }
 }
