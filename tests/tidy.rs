@@ -116,8 +116,8 @@ const CRATES: &[(&str, &str)] = &[
     ("clap_mangen", "src/cli/manual.rs"),
     ("crossbeam_epoch", "crates/engine/src/sync.rs"),
     // An import has its whole file in memory, and a log comes line by line.
-    ("csv_core", "src/cli/bulk/csv.rs crates/access-log/src/csv.rs"),
-    ("encoding_rs_io", "crates/access-log/src/lines.rs"),
+    ("csv_core", "src/cli/bulk/csv.rs crates/access-log/src/parse/table.rs"),
+    ("encoding_rs_io", "crates/access-log/src/input/lines.rs"),
     ("h2", "crates/frontends/src/envoy"),
     // Latencies that people read.
     ("hdrhistogram", "crates/load/src/lib.rs crates/cluster/src/vitals/counts.rs"),
@@ -130,7 +130,7 @@ const CRATES: &[(&str, &str)] = &[
     // Calendars of policies, and times in logs.
     (
         "jiff",
-        "crates/policy/src/datetime.rs crates/access-log/src/time.rs crates/access-log/src/zones.rs",
+        "crates/policy/src/datetime.rs crates/access-log/src/time/mod.rs crates/access-log/src/time/zones.rs",
     ),
     ("libc", "crates/disk/src/removal.rs crates/node/src/signals.rs"),
     ("libmimalloc_sys", "crates/node/src/allocator.rs"),
@@ -169,7 +169,7 @@ const CRATES: &[(&str, &str)] = &[
     ("saphyr_parser", "crates/import/src/yaml.rs"),
     ("siphasher", "crates/engine/src/sip.rs"),
     ("strsim", "crates/policy/src/text/error.rs"),
-    ("tempfile", "crates/access-log/src/sorted.rs crates/disk/src/removal.rs"),
+    ("tempfile", "crates/access-log/src/entries.rs crates/disk/src/removal.rs"),
     ("tokio_rustls", "crates/platform/src/tls protocol/src/client/tls.rs"),
     // The binary frontend, the commands that are its clients, and the node, which has the
     // protocol's defaults. Servers read the same files with certificates as clients.

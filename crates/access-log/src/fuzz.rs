@@ -2,8 +2,8 @@
 
 use std::io::Read;
 
-use super::sorted::Sorter;
-use super::{Options, ReadError, Reader, Survey, Wanted};
+use crate::entries::Sorter;
+use crate::{Options, ReadError, Reader, Survey, Wanted};
 
 /// A request as a test sees it: its start, its duration and its values.
 pub(super) type Seen = (u64, Option<u64>, Vec<String>);

@@ -4,18 +4,16 @@
 //! It makes no silent guess. A line is a request whose values are proven, or the [`Survey`] counts
 //! what is wrong or doubtful about it.
 //!
-//! | files | what they do |
+//! | module | what it does |
 //! | --- | --- |
 //! | `reader` | leads each file through the steps below |
-//! | `packing`, `lines`, `documents` | from bytes to lines |
-//! | `wrappers`, `prefix` | from such a line to the one that the server wrote |
-//! | `formats`, `recognize`, `messages` | which format it has |
-//! | `text`, `pattern`, `quoting`, `heroku` | from a line of text to fields with names |
-//! | `named`, `json`, `table`, `csv` | the same for lines and tables that name their fields |
-//! | `names`, `fields`, `values`, `clients` | what the fields mean |
-//! | `time`, `duration`, `zones`, `scanner` | when a request ran |
-//! | `entry`, `sorted` | keep the requests, and sort them |
-//! | `survey`, `hint` | what to tell the user |
+//! | `input` | from bytes to the lines that the server wrote |
+//! | `formats` | the known formats, and the patterns that describe them |
+//! | `parse` | which format a line has, and from the line to fields with names |
+//! | `fields` | what the fields mean |
+//! | `time` | when a request ran |
+//! | `entries` | keeps the requests, and sorts them |
+//! | `survey` | what to tell the user |
 
 #![cfg_attr(not(test), warn(clippy::disallowed_names, clippy::too_many_lines))]
 // Fuzz builds include the helpers of unit tests, but use only some of them.
@@ -25,40 +23,13 @@ mod error;
 mod options;
 mod reader;
 
-mod documents;
-mod lines;
-mod packing;
-
-mod prefix;
-mod wrappers;
-
-mod formats;
-mod messages;
-mod recognize;
-
-mod csv;
-mod heroku;
-mod json;
-mod named;
-mod pattern;
-mod quoting;
-mod table;
-mod text;
-
-mod clients;
-mod duration;
+mod entries;
 mod fields;
-mod names;
-mod scanner;
-mod time;
-mod values;
-mod zones;
-
-mod entry;
-mod sorted;
-
-mod hint;
+mod formats;
+mod input;
+mod parse;
 mod survey;
+mod time;
 
 #[cfg(any(test, fuzzing))]
 pub(crate) mod fuzz;
@@ -68,14 +39,13 @@ mod tests;
 #[cfg(any(test, fuzzing))]
 pub mod fuzzing;
 
-pub use clients::Proxied;
-pub use entry::Entry;
+pub use entries::{Entries, Entry, Sorted};
 pub use error::{LineError, ReadError};
+pub use fields::Proxied;
 pub use formats::Gateway;
-pub use hint::Hint;
+pub use formats::pattern::{Pattern, PatternError};
 pub use options::{ALWAYS, OWN_FIELDS, Options, Wanted};
-pub use pattern::{Pattern, PatternError};
 pub use reader::Reader;
-pub use sorted::{Entries, Sorted};
+pub use survey::hint::Hint;
 pub use survey::{FileSurvey, FoundFormat, Oddity, Survey, Unreadable};
-pub use zones::{UnknownZone, Zone};
+pub use time::zones::{UnknownZone, Zone};

@@ -2,8 +2,8 @@
 
 use tollkeeper_policy::TrustedProxies;
 
-use super::pattern::Pattern;
-use super::zones::Zone;
+use crate::formats::pattern::Pattern;
+use crate::time::zones::Zone;
 
 /// The values that the reader needs itself, and whose fields a user may name.
 pub const OWN_FIELDS: [&str; 9] = [

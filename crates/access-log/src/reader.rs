@@ -3,21 +3,19 @@
 use std::borrow::Cow;
 use std::io::Read;
 
-use super::clients::find_client;
-use super::csv::ROW_LINES_MAX;
-use super::entry::Entry;
-use super::error::{LineError, ReadError};
-use super::formats::{Gateway, Syntax};
-use super::heroku::HerokuLine;
-use super::hint;
-use super::lines::{Lines, NumberedLine};
-use super::names::{IP, Names, PATH};
-use super::options::Options;
-use super::recognize::{Reading, Recognizer};
-use super::sorted::{RUN_BYTES, Sorted, Sorter};
-use super::survey::{FileSurvey, Survey};
-use super::values::AddressKind;
-use super::wrappers::Wrappers;
+use crate::entries::{Entry, RUN_BYTES, Sorted, Sorter};
+use crate::error::{LineError, ReadError};
+use crate::fields::find_client;
+use crate::fields::names::{IP, Names, PATH};
+use crate::fields::values::AddressKind;
+use crate::formats::{Gateway, Syntax};
+use crate::input::lines::{Lines, NumberedLine};
+use crate::input::wrappers::Wrappers;
+use crate::options::Options;
+use crate::parse::heroku::HerokuLine;
+use crate::parse::recognize::{Reading, Recognizer};
+use crate::parse::table::ROW_LINES_MAX;
+use crate::survey::{FileSurvey, Survey, hint};
 
 /// The format of a file is chosen by so many lines, or by those within so many bytes.
 const SAMPLE_LINES_MAX: usize = 200;

@@ -1,21 +1,40 @@
 //! Collects the fields of one line in their columns, and makes a request of them.
+//!
+//! # Clients
+//!
+//! Finds the client of a request by the server's rule, and notices proxies that were taken for
+//! clients.
+//!
+//! Suppose that a line has the address 10.0.0.1 and `X-Forwarded-For: 203.0.113.7`. If 10.0.0.1 is
+//! a trusted proxy, the client is 203.0.113.7. Otherwise it is 10.0.0.1, and [`Proxied`] counts the
+//! request as a sign that a proxy is missing from the trusted ones.
 
+pub(crate) mod names;
+pub(crate) mod values;
+
+use std::cmp::Reverse;
+use std::net::IpAddr;
 use std::rc::Rc;
 
+use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::time::SECOND;
-use tollkeeper_policy::is_null;
+use tollkeeper_policy::{TrustedProxies, UNKNOWN_ADDRESS, is_null, parse_address};
 
-use super::duration::duration;
-use super::error::LineError;
-use super::formats::Format;
-use super::names::{
+use crate::error::LineError;
+use crate::formats::Format;
+use crate::options::{ALWAYS, Options};
+use crate::time::{
+    DateOrder, MICROSECOND, MILLISECOND, Moment, NANOSECOND, TimeReader, begins_with_clock,
+    duration,
+};
+
+use names::{
     DATE, END, FORWARDED, IP, METHOD, MICROS, MILLIS, Meaning, NANOS, PATH, QUERY, REQUEST,
     RankedColumn, SECONDS, START, STATUS, TIME, TIME_TAKEN, ZONE,
 };
-use super::options::{ALWAYS, Options};
-use super::scanner::{MICROSECOND, MILLISECOND, NANOSECOND};
-use super::time::{DateOrder, Moment, TimeReader, begins_with_clock};
-use super::values::{AddressKind, host_of_url, is_no_status, is_status, split_request};
+use values::{
+    AddressKind, hop_syntax, host_of_url, is_no_status, is_status, last_hop, split_request,
+};
 
 /// No spelling of null has more bytes.
 const NULL_BYTES_MAX: usize = 6;
@@ -25,10 +44,16 @@ const ODD_STATUS: usize = 1 << 20;
 
 /// The rank of a column for which the line has no field, and of one whose field is empty.
 const NO_FIELD: usize = usize::MAX;
+
 const EMPTY_FIELD: usize = usize::MAX - 1;
 
 /// The first column after those of [`ALWAYS`].
 const FIRST_OPTIONAL: usize = IP + 1;
+
+/// The most addresses that are remembered as possible proxies, and as clients behind them.
+const PROXIES_MAX: usize = 1 << 13;
+
+const CLIENTS_MAX: usize = 1 << 14;
 
 #[derive(Clone)]
 struct Column {
@@ -331,4 +356,71 @@ fn is_empty(value: &[u8]) -> bool {
 
 fn has_date_and_time(text: &[u8]) -> bool {
     text.contains(&b':') && (text.contains(&b'/') || text.contains(&b'-'))
+}
+
+/// The requests whose forwarded header has another address behind the one that counts as the
+/// client.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Proxied {
+    /// How many there are.
+    pub requests: u64,
+    /// How many of them each address has sent.
+    proxies: ahash::HashMap<IpAddr, u64>,
+    clients: ahash::HashSet<IpAddr>,
+}
+
+impl Proxied {
+    /// The addresses that have sent them, the busiest first.
+    pub fn proxies(&self) -> Vec<IpAddr> {
+        let mut proxies: Vec<IpAddr> = self.proxies.keys().copied().collect();
+        proxies.cold_sort_by_key(|proxy| (Reverse(self.proxies[proxy]), *proxy));
+        proxies
+    }
+
+    /// How many addresses are behind those, at least.
+    pub fn clients(&self) -> usize {
+        self.clients.len()
+    }
+
+    fn add(&mut self, proxy: IpAddr, client: IpAddr) {
+        self.requests += 1;
+        if self.proxies.len() < PROXIES_MAX || self.proxies.contains_key(&proxy) {
+            *self.proxies.entry(proxy).or_default() += 1;
+        }
+        if self.clients.len() < CLIENTS_MAX {
+            self.clients.insert(client);
+        }
+    }
+}
+
+/// Puts the client's address in the place of the logged one, as a server with these proxies would.
+pub(super) fn find_client(fields: &mut Fields, trusted: &TrustedProxies, proxied: &mut Proxied) {
+    let Some(logged) = fields.get(IP) else { return };
+    let Some(forwarded) = fields.get(FORWARDED) else { return };
+
+    let peer = last_hop(logged);
+    let Some(mut client) = parse_address(peer) else {
+        fields.set_client(peer.to_vec());
+        return;
+    };
+
+    let mut hops = hop_syntax(forwarded).hops(forwarded);
+    let text = if trusted.contains(client) {
+        match trusted.client(client, &mut hops) {
+            Some(found) => {
+                client = found;
+                found.to_string().into_bytes()
+            }
+            None => UNKNOWN_ADDRESS.to_vec(),
+        }
+    } else {
+        peer.to_vec()
+    };
+
+    if let Some(behind) = hops.flatten().find(|hop| *hop != client)
+        && text != UNKNOWN_ADDRESS
+    {
+        proxied.add(client, behind);
+    }
+    fields.set_client(text);
 }

@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
-use super::error::LineError;
-use super::names::NAME_BYTES_MAX;
+use crate::error::LineError;
+use crate::fields::names::NAME_BYTES_MAX;
 
 /// Gives `take` the name and the text of each value. Of an array it gets the first, but the lines
 /// of `X-Forwarded-For` are joined. `null` is an empty text. Returns the names of the arrays of

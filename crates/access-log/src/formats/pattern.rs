@@ -11,9 +11,9 @@ use super::quoting::{Escapes, find_delimiter};
 #[derive(Clone, Debug)]
 pub struct Pattern {
     /// The text before the first variable.
-    pub(super) before: Vec<u8>,
+    pub(crate) before: Vec<u8>,
     variables: Vec<Variable>,
-    pub(super) escapes: Escapes,
+    pub(crate) escapes: Escapes,
 }
 
 #[derive(Clone, Debug)]
@@ -106,12 +106,12 @@ impl FromStr for Pattern {
 }
 
 impl Pattern {
-    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.variables.iter().map(|variable| &*variable.name)
     }
 
     /// The bytes between the variables, except for spaces.
-    pub(super) fn separators(&self) -> impl Iterator<Item = u8> {
+    pub(crate) fn separators(&self) -> impl Iterator<Item = u8> {
         self.variables
             .iter()
             .flat_map(|variable| &variable.after)
@@ -120,7 +120,7 @@ impl Pattern {
     }
 
     /// Lets the last variable take one word, so that any fields may follow it.
-    pub(super) fn end_with_word(&mut self) {
+    pub(crate) fn end_with_word(&mut self) {
         if let Some(Variable { end: end @ End::Line, .. }) = self.variables.last_mut() {
             *end = End::Word;
         }
@@ -128,7 +128,7 @@ impl Pattern {
 
     /// Replaces `spans` with where the value of each variable is. Returns the rest of the line, or
     /// `None` if it has another format.
-    pub(super) fn split<'l>(
+    pub(crate) fn split<'l>(
         &self,
         line: &'l [u8],
         spans: &mut Vec<Range<usize>>,

@@ -13,13 +13,13 @@ use std::collections::BTreeSet;
 
 use memchr::memmem;
 
-use super::error::LineError;
-use super::fields::Fields;
-use super::formats::HEROKU;
-use super::names::{FORWARDED, IP, MeaningCache, Names};
-use super::options::ALWAYS;
-use super::prefix::cuts;
-use super::quoting::{Escapes, pairs, unescaped};
+use crate::error::LineError;
+use crate::fields::Fields;
+use crate::fields::names::{FORWARDED, IP, MeaningCache, Names};
+use crate::formats::HEROKU;
+use crate::formats::quoting::{Escapes, pairs, unescaped};
+use crate::input::prefix::cuts;
+use crate::options::ALWAYS;
 
 /// How the notices of lost lines begin.
 const LOSSES: [&[u8]; 4] = [b"Error L10", b"Error L11", b"Error L12", b"Error L13"];
@@ -30,7 +30,7 @@ const COUNT_TOLERANCE_PERCENT: usize = 10;
 
 /// A summary of the requests that one source has logged in the first lines of a file.
 #[derive(Default)]
-pub(super) struct SourceSample {
+pub(crate) struct SourceSample {
     requests: usize,
     /// The indexes of the wanted values that some request has, apart from [`ALWAYS`].
     values: BTreeSet<usize>,
@@ -39,7 +39,7 @@ pub(super) struct SourceSample {
 }
 
 impl SourceSample {
-    pub(super) fn add(&mut self, fields: &Fields) {
+    pub(crate) fn add(&mut self, fields: &Fields) {
         self.requests += 1;
         for (index, value) in fields.values().enumerate().skip(ALWAYS.len()) {
             if value.is_some_and(|value| !value.is_empty()) {
@@ -65,16 +65,16 @@ impl SourceSample {
 }
 
 /// One line of such a log.
-pub(super) struct HerokuLine<'l> {
+pub(crate) struct HerokuLine<'l> {
     time: &'l [u8],
-    pub(super) is_of_platform: bool,
-    pub(super) is_of_router: bool,
+    pub(crate) is_of_platform: bool,
+    pub(crate) is_of_router: bool,
     text: &'l [u8],
 }
 
 impl<'l> HerokuLine<'l> {
     /// `None` for a line of another log. The first source counts, because a text may quote others.
-    pub(super) fn split(line: &'l [u8]) -> Option<Self> {
+    pub(crate) fn split(line: &'l [u8]) -> Option<Self> {
         let mut time = None;
         for cut in cuts(line) {
             if is_time(cut.last_word) {
@@ -117,7 +117,7 @@ impl<'l> HerokuLine<'l> {
     }
 
     /// Replaces `fields` with those of the line.
-    pub(super) fn read(
+    pub(crate) fn read(
         &self,
         names: &Names,
         cache: &mut MeaningCache,

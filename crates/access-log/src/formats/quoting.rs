@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 /// How a log writes a quote within a quoted value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Escapes {
+pub(crate) enum Escapes {
     /// A backslash is a character like any other.
     None,
     /// A backslash escapes the next character.
@@ -13,7 +13,7 @@ pub(super) enum Escapes {
 
 impl Escapes {
     /// The value that a logged text stands for.
-    pub(super) fn decode(self, text: &[u8]) -> Cow<'_, [u8]> {
+    pub(crate) fn decode(self, text: &[u8]) -> Cow<'_, [u8]> {
         match self {
             Self::None => text.into(),
             Self::Backslash => unescaped(text),
@@ -56,7 +56,7 @@ pub(super) fn find_delimiter(line: &[u8], delimiter: &[u8], escapes: Escapes) ->
 }
 
 /// A value without the escapes of nginx and Apache: `\x22`, `\"` and `\\`.
-pub(super) fn unescaped(value: &[u8]) -> Cow<'_, [u8]> {
+pub(crate) fn unescaped(value: &[u8]) -> Cow<'_, [u8]> {
     if !value.contains(&b'\\') {
         return value.into();
     }
@@ -80,7 +80,7 @@ pub(super) fn unescaped(value: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// Gives `take` each `NAME=VALUE` and `NAME="VALUE"` in the rest of a line.
-pub(super) fn pairs<'l>(
+pub(crate) fn pairs<'l>(
     mut rest: &'l [u8],
     escapes: Escapes,
     mut take: impl FnMut(&[u8], &'l [u8]),

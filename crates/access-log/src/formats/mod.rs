@@ -1,6 +1,9 @@
 //! The formats that are recognized, as data. A new one is a row here and a sample in
 //! `tests/samples.rs`.
 
+pub(crate) mod pattern;
+pub(crate) mod quoting;
+
 /// What has written a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gateway {
@@ -25,7 +28,7 @@ pub enum Gateway {
 /// How a line is divided into fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Syntax {
-    /// By a [`Pattern`](super::Pattern). `text` says what the values of its variables must look
+    /// By a [`Pattern`](crate::Pattern). `text` says what the values of its variables must look
     /// like.
     Text(&'static str),
     Json,

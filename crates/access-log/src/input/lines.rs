@@ -6,8 +6,9 @@ use std::ops::Range;
 
 use encoding_rs_io::DecodeReaderBytesBuilder;
 
+use crate::error::{LINE_BYTES_MAX, ReadError};
+
 use super::documents::{self, JsonPosition, Piece};
-use super::error::{LINE_BYTES_MAX, ReadError};
 use super::packing::{SizeLimit, peek, unpack};
 
 /// How much is read at a time.
@@ -25,14 +26,14 @@ const TAR_MARK_AT: usize = 256;
 const TAR_TYPE_AT: usize = 156;
 
 /// A line that was read ahead, or that waits for its last part.
-pub(super) struct NumberedLine {
+pub(crate) struct NumberedLine {
     /// From 1.
-    pub(super) number: u64,
-    pub(super) text: Vec<u8>,
+    pub(crate) number: u64,
+    pub(crate) text: Vec<u8>,
 }
 
 /// The lines of a file.
-pub(super) struct Lines<'r> {
+pub(crate) struct Lines<'r> {
     text: Box<dyn Read + 'r>,
     buffer: Vec<u8>,
     /// Where the next line begins in `buffer`.
@@ -49,7 +50,7 @@ pub(super) struct Lines<'r> {
 }
 
 impl<'r> Lines<'r> {
-    pub(super) fn new(file: impl Read + 'r) -> Result<Self, ReadError> {
+    pub(crate) fn new(file: impl Read + 'r) -> Result<Self, ReadError> {
         let (content, size_limit) = unpack(file)?;
         let (first_bytes, content) = peek(content)?;
 
@@ -79,12 +80,12 @@ impl<'r> Lines<'r> {
     }
 
     /// The number of the current line, if a JSON array is open there.
-    pub(super) fn line_in_unclosed_array(&self) -> Option<u64> {
+    pub(crate) fn line_in_unclosed_array(&self) -> Option<u64> {
         self.json_position.as_ref().is_some_and(JsonPosition::is_in_array).then_some(self.number)
     }
 
     /// The next line with its number.
-    pub(super) fn next(&mut self) -> Result<Option<(u64, &[u8])>, ReadError> {
+    pub(crate) fn next(&mut self) -> Result<Option<(u64, &[u8])>, ReadError> {
         let Some((number, range)) = self.next_range()? else { return Ok(None) };
         if range.len() > LINE_BYTES_MAX {
             return Err(ReadError::LongLine(number));

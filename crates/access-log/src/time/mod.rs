@@ -1,11 +1,21 @@
 //! Reads times, as gateways, databases and spreadsheets write them.
+//!
+//! # Durations
+//!
+//! Reads how long a request took.
+//!
+//! # The scanner
+//!
+//! Takes the numbers and words of a time or a duration off a text, from left to right.
+
+pub(crate) mod zones;
 
 use jiff::civil::DateTime;
 use tollkeeper_engine::time::SECOND;
 
-use super::error::LineError;
-use super::scanner::{MICROSECOND, MILLISECOND, NANOSECOND, Scanner, in_nanos, whole_number};
-use super::zones::Zone;
+use crate::error::LineError;
+
+use zones::Zone;
 
 const MONTHS: [&str; 12] =
     ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
@@ -21,7 +31,18 @@ const OFFSET_HOURS_MAX: u64 = 14;
 
 /// A higher number in a date is no day, or no month.
 const DAY_MAX: u64 = 31;
+
 const MONTH_MAX: u64 = 12;
+
+/// The longest duration of a request: a year.
+const DURATION_MAX: u64 = 366 * 86_400 * SECOND;
+
+pub(super) const MILLISECOND: u64 = 1_000_000;
+pub(super) const MICROSECOND: u64 = 1_000;
+pub(super) const NANOSECOND: u64 = 1;
+
+/// So many digits of a fraction count.
+const FRACTION_DIGITS: usize = 9;
 
 /// How to read a date such as `01/02/2027`.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -319,4 +340,108 @@ fn skip_ordinal_suffix(scanner: &mut Scanner<'_>) {
     if let Some((b"st" | b"nd" | b"rd" | b"th", after)) = scanner.rest.split_at_checked(2) {
         scanner.rest = after;
     }
+}
+
+/// Reads `0.25`, `9.5e-05` or `250ms` as nanoseconds. A bare number counts in units of `unit`
+/// nanoseconds. A negative number gives `None`.
+pub(super) fn duration(text: &[u8], unit: u64) -> Result<Option<u64>, LineError> {
+    let mut scanner = Scanner::new(text);
+    if scanner.skip(b"+-") == Some(b'-') {
+        return Ok(None);
+    }
+
+    let count = scanner.number();
+    let fraction = scanner.fraction().unwrap_or(0);
+    let in_unit = |unit| in_nanos(count?, fraction, unit);
+
+    let nanos = match scanner.rest.trim_ascii_start() {
+        b"" => in_unit(unit),
+        b"s" => in_unit(SECOND),
+        b"ms" => in_unit(MILLISECOND),
+        // The escaped bytes are `µ` in UTF-8.
+        b"us" | b"\xc2\xb5s" => in_unit(MICROSECOND),
+        b"ns" => in_unit(NANOSECOND),
+        [b'm', seconds @ .., b's'] if !seconds.contains(&b'm') => {
+            count.and_then(|minutes| minutes_and_seconds(minutes, seconds))
+        }
+        _ => with_exponent(text, unit),
+    };
+    nanos.filter(|nanos| *nanos <= DURATION_MAX).map(Some).ok_or(LineError::Duration)
+}
+
+/// Go writes `1m2.5s`.
+fn minutes_and_seconds(minutes: u64, seconds: &[u8]) -> Option<u64> {
+    let nanos = duration(seconds, SECOND).ok().flatten()?;
+    minutes.checked_mul(60 * SECOND)?.checked_add(nanos)
+}
+
+fn with_exponent(text: &[u8], unit: u64) -> Option<u64> {
+    let number: f64 = str::from_utf8(text).ok()?.parse().ok()?;
+    number.is_finite().then_some((number * unit as f64) as u64)
+}
+
+/// A text of which the start has been read.
+pub(super) struct Scanner<'t> {
+    pub(super) rest: &'t [u8],
+}
+
+impl<'t> Scanner<'t> {
+    pub(super) fn new(text: &'t [u8]) -> Self {
+        Self { rest: text }
+    }
+
+    /// Takes bytes as long as they fit.
+    pub(super) fn take(&mut self, fits: impl Fn(&u8) -> bool) -> &'t [u8] {
+        let (taken, rest) =
+            self.rest.split_at(self.rest.iter().take_while(|byte| fits(byte)).count());
+        self.rest = rest;
+        taken
+    }
+
+    /// Skips one of these bytes.
+    pub(super) fn skip(&mut self, bytes: &[u8]) -> Option<u8> {
+        let (first, rest) = self.rest.split_first().filter(|(first, _)| bytes.contains(first))?;
+        self.rest = rest;
+        Some(*first)
+    }
+
+    pub(super) fn number(&mut self) -> Option<u64> {
+        whole_number(self.take(u8::is_ascii_digit))
+    }
+
+    /// The billionths that follow a decimal point or comma.
+    fn fraction(&mut self) -> Option<u64> {
+        self.skip(b".,")?;
+        let digits = self.take(u8::is_ascii_digit);
+        let padded = digits.iter().chain(&[b'0'; FRACTION_DIGITS]).take(FRACTION_DIGITS);
+        Some(padded.fold(0, |all, digit| all * 10 + u64::from(digit - b'0')))
+    }
+
+    fn skip_spaces(&mut self) {
+        self.take(|byte| !byte.is_ascii_graphic());
+    }
+
+    /// The next word, after any spaces. It may be the name of a zone, such as `America/New_York`.
+    fn word(&mut self) -> &'t [u8] {
+        self.skip_spaces();
+        self.take(|byte| byte.is_ascii_alphabetic() || b"/_".contains(byte))
+    }
+}
+
+fn whole_number(digits: &[u8]) -> Option<u64> {
+    if digits.is_empty() {
+        return None;
+    }
+
+    let mut number: u64 = 0;
+    for digit in digits {
+        number = number.checked_mul(10)?.checked_add(u64::from(digit - b'0'))?;
+    }
+    Some(number)
+}
+
+/// A decimal number of units in nanoseconds, or `None` if that overflows. For `1.5ms`, `count` is
+/// 1, `billionths` is 500,000,000, and `unit` is [`MILLISECOND`].
+fn in_nanos(count: u64, billionths: u64, unit: u64) -> Option<u64> {
+    count.checked_mul(unit)?.checked_add(billionths * unit / SECOND)
 }

@@ -50,7 +50,7 @@ impl FromStr for Zone {
 }
 
 impl Zone {
-    pub(super) const UTC: Self = Self(TimeZone::UTC);
+    pub(crate) const UTC: Self = Self(TimeZone::UTC);
 
     /// The zone that is always so many seconds east of UTC.
     pub(super) fn fixed(seconds: i32) -> Option<Self> {
@@ -59,7 +59,7 @@ impl Zone {
 
     /// The zone that a name after a time stands for. `given` is the user's zone. It counts if it
     /// has that abbreviation at that time, or if the name is unknown.
-    pub(super) fn named(name: &[u8], time: DateTime, given: Option<&Self>) -> Option<Self> {
+    pub(crate) fn named(name: &[u8], time: DateTime, given: Option<&Self>) -> Option<Self> {
         let name = str::from_utf8(name).ok()?;
         if name == "Z" {
             return Some(Self::UTC);
@@ -83,7 +83,7 @@ impl Zone {
     }
 
     /// When the zone's clocks show a time.
-    pub(super) fn timestamp(&self, time: DateTime) -> Option<Timestamp> {
+    pub(crate) fn timestamp(&self, time: DateTime) -> Option<Timestamp> {
         self.0.to_timestamp(time).ok()
     }
 }

@@ -1,14 +1,14 @@
 //! Guesses the flag with which a line of an unknown format could be read. The guess is only shown
 //! to the user, and never used.
 
-use super::csv::CsvSplitter;
-use super::formats::Syntax;
-use super::messages::METHODS;
-use super::named;
-use super::prefix::{Cut, cuts};
-use super::time::TimeReader;
-use super::values::{is_address, is_status, last_hop, split_request};
-use super::zones::Zone;
+use crate::fields::values::{is_address, is_status, last_hop, split_request};
+use crate::formats::Syntax;
+use crate::input::prefix::{Cut, cuts};
+use crate::parse::messages::METHODS;
+use crate::parse::named;
+use crate::parse::table::CsvSplitter;
+use crate::time::TimeReader;
+use crate::time::zones::Zone;
 
 /// No guess is made for a longer line.
 const LINE_BYTES_MAX: usize = 16 << 10;
@@ -22,7 +22,7 @@ pub struct Hint {
     /// As it is typed in a shell.
     pub flag: String,
     /// The values that it names, such as `time` and `ip`.
-    pub(super) finds: Vec<&'static str>,
+    pub(crate) finds: Vec<&'static str>,
 }
 
 /// What a value looks like.
@@ -50,7 +50,7 @@ struct Token<'l> {
 }
 
 /// The flag to try for a line. `first_line` is that of its file, which may be a header.
-pub(super) fn flag(line: &[u8], first_line: &[u8]) -> Option<Hint> {
+pub(crate) fn flag(line: &[u8], first_line: &[u8]) -> Option<Hint> {
     if line.len().max(first_line.len()) > LINE_BYTES_MAX {
         return None;
     }
@@ -87,7 +87,7 @@ pub(super) fn flag(line: &[u8], first_line: &[u8]) -> Option<Hint> {
 
 /// How good a [`Hint`] is. The fields are compared in this order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct HintRank {
+pub(crate) struct HintRank {
     values_besides_status: usize,
     lacks_status: bool,
 }
@@ -95,7 +95,7 @@ pub(super) struct HintRank {
 impl Hint {
     /// The hint with the higher rank is the better. A size may look like a status, so a status is
     /// only believed if all lines have it.
-    pub(super) fn rank(&self) -> HintRank {
+    pub(crate) fn rank(&self) -> HintRank {
         let has_status = self.finds.contains(&"status");
         HintRank {
             values_besides_status: self.finds.len() - usize::from(has_status),

@@ -11,7 +11,7 @@ use lzma_rust2::XzReader;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
-use super::error::ReadError;
+use crate::error::ReadError;
 
 /// How often a file may be packed. A delivery stream may pack what its source has packed already.
 pub(super) const LAYERS_MAX: usize = 2;

@@ -5,19 +5,20 @@ use std::ops::Range;
 
 use memchr::memmem;
 
-use super::error::LineError;
-use super::fields::Fields;
-use super::formats::{Format, Gateway};
+use crate::error::LineError;
+use crate::fields::Fields;
+use crate::fields::names::{Meaning, MeaningCache, Names, UNNAMED};
+use crate::fields::values::{is_address, is_bare_address, is_no_status, last_hop};
+use crate::formats::pattern::Pattern;
+use crate::formats::quoting::{Escapes, pairs};
+use crate::formats::{Format, Gateway};
+use crate::input::prefix::{ends_prefix, is_host};
+
 use super::json;
-use super::names::{Meaning, MeaningCache, Names, UNNAMED};
-use super::pattern::Pattern;
-use super::prefix::{ends_prefix, is_host};
-use super::quoting::{Escapes, pairs};
-use super::values::{is_address, is_bare_address, is_no_status, last_hop};
 
 /// How well the words of a line fit a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fit {
+pub(crate) enum Fit {
     /// Some variable has taken up words that belong to none.
     Loose,
     Exact,
@@ -47,7 +48,7 @@ enum Role {
 }
 
 /// A pattern, prepared for the lines of one file.
-pub(super) struct TextReader {
+pub(crate) struct TextReader {
     format: &'static Format,
     pattern: Pattern,
     variables: Vec<(Role, Meaning)>,
@@ -58,7 +59,7 @@ pub(super) struct TextReader {
 
 impl TextReader {
     /// For one of our own patterns.
-    pub(super) fn known(format: &'static Format, pattern: &str, names: &Names) -> Self {
+    pub(crate) fn known(format: &'static Format, pattern: &str, names: &Names) -> Self {
         let mut pattern: Pattern = pattern.parse().expect("a test reads a sample of each format");
         if matches!(format.gateway, Gateway::Envoy | Gateway::Haproxy) {
             pattern.escapes = Escapes::None;
@@ -75,7 +76,7 @@ impl TextReader {
 
     /// For a user's pattern, whose variables may have any values. But the first one should not take
     /// up the words before the line.
-    pub(super) fn given(format: &'static Format, pattern: Pattern, names: &Names) -> Self {
+    pub(crate) fn given(format: &'static Format, pattern: Pattern, names: &Names) -> Self {
         let mut variables = Vec::new();
         for name in pattern.names() {
             let role = if variables.is_empty() && pattern.before.is_empty() {
@@ -94,7 +95,7 @@ impl TextReader {
     }
 
     /// Replaces `fields` with those of a line.
-    pub(super) fn read(
+    pub(crate) fn read(
         &mut self,
         line: &[u8],
         names: &Names,

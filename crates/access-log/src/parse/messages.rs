@@ -3,7 +3,7 @@
 
 use memchr::memmem;
 
-use super::prefix::cuts;
+use crate::input::prefix::cuts;
 
 /// Only so many bytes at the start of a message are compared.
 const COMPARED_BYTES_MAX: usize = 200;
@@ -86,7 +86,7 @@ const NOTICES: &[&str] = &[
     "Starting *.service",
 ];
 
-pub(super) const METHODS: [&str; 7] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS"];
+pub(crate) const METHODS: [&str; 7] = ["GET", "POST", "PUT", "PATCH", "DELETE", "HEAD", "OPTIONS"];
 
 /// Whether a line that is no request is a message of a server.
 pub(super) fn is_message(line: &[u8]) -> bool {

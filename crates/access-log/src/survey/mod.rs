@@ -1,20 +1,22 @@
 //! What the reader has learnt about the logs besides their requests: their formats, the lines that
 //! it could not read, and all that speaks against its reading.
 
+pub(crate) mod hint;
+
 use std::hash::BuildHasher;
 
 use tollkeeper_engine::time::SECOND;
 
-use super::clients::Proxied;
-use super::error::LineError;
-use super::fields::Fields;
-use super::formats::Gateway;
-use super::hint::Hint;
-use super::names::{FORWARDED, IP, METHOD, PATH, SECONDS};
-use super::prefix::cut;
-use super::recognize::Reading;
-use super::text::Fit;
-use super::values::AddressKind;
+use crate::error::LineError;
+use crate::fields::names::{FORWARDED, IP, METHOD, PATH, SECONDS};
+use crate::fields::values::AddressKind;
+use crate::fields::{Fields, Proxied};
+use crate::formats::Gateway;
+use crate::input::prefix::cut;
+use crate::parse::recognize::Reading;
+use crate::parse::text::Fit;
+
+use hint::Hint;
 
 /// So many unreadable lines are kept, to show them.
 const SHOWN_MAX: usize = 10;

@@ -2,15 +2,16 @@
 
 use memchr::memmem::Finder;
 
-use super::error::LineError;
-use super::fields::Fields;
-use super::formats::{FORMATS, Format, Gateway, Syntax};
+use crate::error::LineError;
+use crate::fields::Fields;
+use crate::fields::names::{END, MeaningCache, Names, START, TIME};
+use crate::formats::quoting::{Escapes, pairs, unescaped};
+use crate::formats::{FORMATS, Format, Gateway, Syntax};
+
 use super::json;
-use super::names::{END, MeaningCache, Names, START, TIME};
-use super::quoting::{Escapes, pairs, unescaped};
 
 /// The formats of one syntax, prepared for the lines of one file.
-pub(super) struct NamedReader {
+pub(crate) struct NamedReader {
     syntax: Syntax,
     dialects: Vec<Dialect>,
 }
@@ -23,7 +24,7 @@ struct Dialect {
 }
 
 impl NamedReader {
-    pub(super) fn new(syntax: Syntax) -> Self {
+    pub(crate) fn new(syntax: Syntax) -> Self {
         let formats = FORMATS.iter().filter(|format| format.syntax == syntax);
         let dialects = formats.map(|format| Dialect {
             format,
@@ -35,7 +36,7 @@ impl NamedReader {
     }
 
     /// Replaces `fields` with those of a line, and returns its format.
-    pub(super) fn read(
+    pub(crate) fn read(
         &mut self,
         line: &[u8],
         names: &Names,
@@ -76,7 +77,7 @@ fn is_within(field: &[u8], outer: &[u8]) -> bool {
 }
 
 /// The syntax that the first field of a line has.
-pub(super) fn syntax_of(line: &[u8]) -> Option<Syntax> {
+pub(crate) fn syntax_of(line: &[u8]) -> Option<Syntax> {
     let name = line.iter().take_while(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(byte));
     match line.split_at(name.count()) {
         ([], [b'{', rest @ ..]) if matches!(rest.trim_ascii_start(), [] | [b'"', ..]) => {
@@ -91,7 +92,7 @@ pub(super) fn syntax_of(line: &[u8]) -> Option<Syntax> {
 }
 
 /// Gives `take` the name and the value of each field. Returns what [`json::split`] does.
-pub(super) fn split(
+pub(crate) fn split(
     syntax: Syntax,
     line: &[u8],
     take: &mut dyn FnMut(&[u8], &[u8]),

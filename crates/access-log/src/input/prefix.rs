@@ -10,29 +10,29 @@ const HOST_BYTES_MAX: usize = 260;
 
 /// A line, divided at the start of a word.
 #[derive(Clone, Copy)]
-pub(super) struct Cut<'l> {
+pub(crate) struct Cut<'l> {
     /// How many words stand before `rest`.
-    pub(super) words: usize,
+    pub(crate) words: usize,
     /// The last of them, or nothing.
-    pub(super) last_word: &'l [u8],
-    pub(super) rest: &'l [u8],
+    pub(crate) last_word: &'l [u8],
+    pub(crate) rest: &'l [u8],
 }
 
 /// The whole line, and then the line without more and more words. No cut is within a quoted text or
 /// a JSON object, where clients choose the words.
-pub(super) fn cuts(line: &[u8]) -> impl Iterator<Item = Cut<'_>> {
+pub(crate) fn cuts(line: &[u8]) -> impl Iterator<Item = Cut<'_>> {
     std::iter::successors(cut(line, 0), Cut::next).take(WORDS_MAX + 1)
 }
 
 /// The line without so many words.
-pub(super) fn cut(line: &[u8], words: usize) -> Option<Cut<'_>> {
+pub(crate) fn cut(line: &[u8], words: usize) -> Option<Cut<'_>> {
     let whole = Cut { words: 0, last_word: b"", rest: line };
     (0..words).try_fold(whole, |cut, _| cut.next())
 }
 
 impl Cut<'_> {
     /// Whether `rest` is the whole line, or follows a prefix of a known kind.
-    pub(super) fn is_at_start(&self) -> bool {
+    pub(crate) fn is_at_start(&self) -> bool {
         self.words == 0 || ends_prefix(self.last_word)
     }
 
@@ -46,14 +46,14 @@ impl Cut<'_> {
 }
 
 /// Whether a word is the last one that syslog, Compose or `kubectl logs` puts before a line.
-pub(super) fn ends_prefix(word: &[u8]) -> bool {
+pub(crate) fn ends_prefix(word: &[u8]) -> bool {
     // An IPv6 address may end with two colons.
     let is_syslog_tag = word.ends_with(b":") && !word.ends_with(b"::");
     is_syslog_tag || word == b"|" || word.starts_with(b"[pod/")
 }
 
 /// Whether a word can be the name or the address of a host, with or without a port.
-pub(super) fn is_host(word: &[u8]) -> bool {
+pub(crate) fn is_host(word: &[u8]) -> bool {
     (1..=HOST_BYTES_MAX).contains(&word.len())
         && word.iter().all(|byte| byte.is_ascii_alphanumeric() || b".-_*:[]".contains(byte))
         && (word.starts_with(b"[") || word.iter().filter(|byte| **byte == b':').count() < 2)

@@ -4,7 +4,7 @@ use tollkeeper_policy::{HopSyntax, parse_address};
 
 /// What a line has in the place of the client's address. The later ones prove a format better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum AddressKind {
+pub(crate) enum AddressKind {
     Absent,
     /// Any other text, such as the name of a host.
     Text,
@@ -20,7 +20,7 @@ const BASE64_CHARS_MIN: usize = 16;
 
 impl AddressKind {
     /// What a value is. Of a list, the last entry counts.
-    pub(super) fn of(value: &[u8]) -> Self {
+    pub(crate) fn of(value: &[u8]) -> Self {
         if is_ipv4(value) {
             return Self::Address;
         }
@@ -34,7 +34,7 @@ impl AddressKind {
 }
 
 /// The last entry of a list such as `X-Forwarded-For`. Only that one is not the client's own word.
-pub(super) fn last_hop(list: &[u8]) -> &[u8] {
+pub(crate) fn last_hop(list: &[u8]) -> &[u8] {
     list.rsplit(|byte| *byte == b',').next().unwrap_or_default().trim_ascii()
 }
 
@@ -43,12 +43,12 @@ pub(super) fn hop_syntax(list: &[u8]) -> HopSyntax {
     if last_hop(list).contains(&b'=') { HopSyntax::Elements } else { HopSyntax::Addresses }
 }
 
-pub(super) fn is_address(value: &[u8]) -> bool {
+pub(crate) fn is_address(value: &[u8]) -> bool {
     is_bare_address(value) || parse_address(value).is_some()
 }
 
 /// Whether a value is an address without a port. That of an upstream server has one.
-pub(super) fn is_bare_address(value: &[u8]) -> bool {
+pub(crate) fn is_bare_address(value: &[u8]) -> bool {
     str::from_utf8(value).is_ok_and(|text| text.parse::<std::net::IpAddr>().is_ok())
 }
 
@@ -83,17 +83,17 @@ fn is_hash(value: &[u8]) -> bool {
     is_hex || is_base64
 }
 
-pub(super) fn is_status(value: &[u8]) -> bool {
+pub(crate) fn is_status(value: &[u8]) -> bool {
     matches!(value, [b'1'..=b'5', b'0'..=b'9', b'0'..=b'9'])
 }
 
 /// Whether a value is what servers log in place of a status if they have sent none.
-pub(super) fn is_no_status(value: &[u8]) -> bool {
+pub(crate) fn is_no_status(value: &[u8]) -> bool {
     matches!(value, b"" | b"-" | b"0" | b"000" | b"-1")
 }
 
 /// The method and the target in `GET /path HTTP/1.1`.
-pub(super) fn split_request(line: &[u8]) -> Option<[&[u8]; 2]> {
+pub(crate) fn split_request(line: &[u8]) -> Option<[&[u8]; 2]> {
     let (method, rest) = split_word(line);
     // AWS API Gateway writes the method, and then a route that has one too.
     let (target, version) = match split_word(rest) {

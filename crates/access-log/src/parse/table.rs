@@ -1,15 +1,19 @@
 //! Reads rows whose columns a header has named: those of CSV, and of the W3C format.
+//!
+//! # CSV
+//!
+//! The cells of CSV, which comes line by line.
 
 use std::borrow::Cow;
 
+use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 use memchr::memmem;
 
-use super::csv::{CsvSplitter, ROW_LINES_MAX};
-use super::error::LineError;
-use super::fields::Fields;
-use super::formats::{FORMATS, Format, Syntax};
-use super::names::{DATE, END, Meaning, Names, PATH, QUERY, START, TIME};
-use super::prefix::{Cut, cut, cuts};
+use crate::error::LineError;
+use crate::fields::Fields;
+use crate::fields::names::{DATE, END, Meaning, Names, PATH, QUERY, START, TIME};
+use crate::formats::{FORMATS, Format, Syntax};
+use crate::input::prefix::{Cut, cut, cuts};
 
 /// The most bytes of a header.
 const HEADER_BYTES_MAX: usize = 64 << 10;
@@ -17,9 +21,15 @@ const HEADER_BYTES_MAX: usize = 64 << 10;
 /// The most quotes within one quoted cell of the W3C format.
 const QUOTES_MAX: usize = 64;
 
+/// The last of these wins if they are equally frequent in the header.
+const SEPARATORS: [u8; 4] = *b"|\t;,";
+
+/// The most lines of one row. After them, a quote counts as not closed.
+pub(crate) const ROW_LINES_MAX: u64 = 16;
+
 /// The columns of the rows since the last header.
-pub(super) struct Table {
-    pub(super) format: &'static Format,
+pub(crate) struct Table {
+    pub(crate) format: &'static Format,
     /// How many words stand before the header, and before each row.
     prefix_words: usize,
     meanings: Vec<Meaning>,
@@ -29,7 +39,7 @@ pub(super) struct Table {
 
 /// What a line of a table is.
 #[derive(PartialEq, Eq)]
-pub(super) enum Row {
+pub(crate) enum Row {
     Complete,
     /// A row without values, or a part of a row.
     Nothing,
@@ -73,13 +83,13 @@ impl Table {
     }
 
     /// How many lines were read of a row whose closing quote has not come yet.
-    pub(super) fn unfinished_row_lines(&self) -> u64 {
+    pub(crate) fn unfinished_row_lines(&self) -> u64 {
         self.csv.as_ref().map_or(0, |csv| csv.unfinished_row_lines)
     }
 
     /// Replaces `fields` with those of a row. If a quote is not closed within [`ROW_LINES_MAX`]
     /// lines, one [`LineError::Quote`] stands for all those lines.
-    pub(super) fn read(&mut self, line: &[u8], fields: &mut Fields) -> Result<Row, LineError> {
+    pub(crate) fn read(&mut self, line: &[u8], fields: &mut Fields) -> Result<Row, LineError> {
         let line = match cut(line, self.prefix_words) {
             Some(cut) => cut.rest,
             None if self.unfinished_row_lines() > 0 => b"",
@@ -183,4 +193,84 @@ fn with_spaces<'l>(cell: &'l [u8], field: &str) -> Cow<'l, [u8]> {
         text.replace(",+", ", ").replace(";+", "; ").replace("Bearer+", "Bearer ")
     };
     text.into_bytes().into()
+}
+
+/// Splits rows.
+pub(crate) struct CsvSplitter {
+    reader: Reader,
+    /// The cells of the current row without their quotes, and where each ends in that text.
+    text: Vec<u8>,
+    ends: Vec<usize>,
+    /// How much of `text` and `ends` the row has filled.
+    bytes: usize,
+    cells: usize,
+    /// The lines of a row that has not ended.
+    pub(crate) unfinished_row_lines: u64,
+}
+
+impl CsvSplitter {
+    /// For rows with the separator that is most frequent in this header.
+    pub(crate) fn new(header: &[u8]) -> Self {
+        let separator = SEPARATORS.into_iter().max_by_key(|byte| count_unquoted(header, *byte));
+        let separator = separator.unwrap_or(b',');
+        let reader = ReaderBuilder::new().delimiter(separator).build();
+        Self {
+            reader,
+            text: Vec::new(),
+            ends: Vec::new(),
+            bytes: 0,
+            cells: 0,
+            unfinished_row_lines: 0,
+        }
+    }
+
+    /// Adds a line that is not empty, unless a quote is open. Returns the cells if it ends a row.
+    pub(crate) fn add(&mut self, line: &[u8]) -> Option<impl ExactSizeIterator<Item = &[u8]>> {
+        if self.unfinished_row_lines == 0 {
+            self.bytes = 0;
+            self.cells = 0;
+        }
+
+        // Each byte, and the line end, may add a byte or a cell. The reader needs one to spare.
+        let room = line.len() + 2;
+        self.text.resize(self.text.len().max(self.bytes + room), 0);
+        self.ends.resize(self.ends.len().max(self.cells + room), 0);
+
+        let mut has_ended = false;
+        // The reader takes empty input for the end of the file.
+        for input in [line, b"\n"].into_iter().filter(|input| !input.is_empty()) {
+            let (result, _, bytes, cells) = self.reader.read_record(
+                input,
+                &mut self.text[self.bytes..],
+                &mut self.ends[self.cells..],
+            );
+            self.bytes += bytes;
+            self.cells += cells;
+            has_ended = result == ReadRecordResult::Record;
+        }
+
+        if !has_ended {
+            self.unfinished_row_lines += 1;
+            return None;
+        }
+        self.unfinished_row_lines = 0;
+        Some((0..self.cells).map(|index| self.cell(index)))
+    }
+
+    fn cell(&self, index: usize) -> &[u8] {
+        let start = if index == 0 { 0 } else { self.ends[index - 1] };
+        &self.text[start..self.ends[index]]
+    }
+
+    /// Forgets a row that has not ended.
+    pub(crate) fn reset(&mut self) {
+        self.reader.reset();
+        self.unfinished_row_lines = 0;
+    }
+}
+
+/// How often a byte stands outside the quotes of a line.
+fn count_unquoted(line: &[u8], wanted: u8) -> usize {
+    let unquoted = line.split(|byte| *byte == b'"').step_by(2).flatten();
+    unquoted.filter(|byte| **byte == wanted).count()
 }

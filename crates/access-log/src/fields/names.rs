@@ -4,38 +4,38 @@
 
 use std::rc::Rc;
 
-use super::formats::Format;
-use super::options::{OWN_FIELDS, Options, Wanted};
+use crate::formats::Format;
+use crate::options::{OWN_FIELDS, Options, Wanted};
 
 // The indexes of the columns. The reader needs those up to `QUERY` itself.
-pub(super) const START: usize = 0;
-pub(super) const END: usize = 1;
+pub(crate) const START: usize = 0;
+pub(crate) const END: usize = 1;
 /// A time of which the log does not say what it is. It is taken for the start.
-pub(super) const TIME: usize = 2;
+pub(crate) const TIME: usize = 2;
 /// This and the next three have the duration of a request, each in its unit.
-pub(super) const SECONDS: usize = 3;
-pub(super) const MILLIS: usize = 4;
-pub(super) const MICROS: usize = 5;
+pub(crate) const SECONDS: usize = 3;
+pub(crate) const MILLIS: usize = 4;
+pub(crate) const MICROS: usize = 5;
 pub(super) const NANOS: usize = 6;
-pub(super) const FORWARDED: usize = 7;
+pub(crate) const FORWARDED: usize = 7;
 pub(super) const REQUEST: usize = 8;
 /// W3C has seconds with a fraction in it, and IIS has whole milliseconds.
 pub(super) const TIME_TAKEN: usize = 9;
-pub(super) const DATE: usize = 10;
+pub(crate) const DATE: usize = 10;
 pub(super) const ZONE: usize = 11;
-pub(super) const QUERY: usize = 12;
+pub(crate) const QUERY: usize = 12;
 
-/// The wanted values follow, and begin with [`ALWAYS`](super::ALWAYS).
-pub(super) const METHOD: usize = OWN.len();
-pub(super) const PATH: usize = METHOD + 1;
-pub(super) const STATUS: usize = METHOD + 2;
-pub(super) const IP: usize = METHOD + 3;
+/// The wanted values follow, and begin with [`ALWAYS`](crate::ALWAYS).
+pub(crate) const METHOD: usize = OWN.len();
+pub(crate) const PATH: usize = METHOD + 1;
+pub(crate) const STATUS: usize = METHOD + 2;
+pub(crate) const IP: usize = METHOD + 3;
 
 /// What a list of addresses is called if its format has no name for it.
-pub(super) const UNNAMED: &str = "a field without a name";
+pub(crate) const UNNAMED: &str = "a field without a name";
 
 /// What the host is called if it stands before the line.
-pub(super) const HOST_BEFORE: &str = "the word before the line";
+pub(crate) const HOST_BEFORE: &str = "the word before the line";
 
 /// The names of the columns up to [`QUERY`].
 const OWN: [&str; 13] = [
@@ -82,25 +82,25 @@ const PREFIXES: [&str; 8] =
 
 /// The most names of one format whose meaning is remembered, and the most bytes of one.
 const NAMES_MAX: usize = 4096;
-pub(super) const NAME_BYTES_MAX: usize = 256;
+pub(crate) const NAME_BYTES_MAX: usize = 256;
 
 /// What one field gives.
 #[derive(Clone, Default)]
-pub(super) struct Meaning {
-    pub(super) field: Rc<str>,
-    pub(super) columns: Vec<RankedColumn>,
+pub(crate) struct Meaning {
+    pub(crate) field: Rc<str>,
+    pub(crate) columns: Vec<RankedColumn>,
 }
 
 /// A column that a field can fill.
 #[derive(Clone, Copy)]
-pub(super) struct RankedColumn {
-    pub(super) index: usize,
+pub(crate) struct RankedColumn {
+    pub(crate) index: usize,
     /// Where the field's name stands among those of the column. Of several fields, the lowest wins.
-    pub(super) rank: usize,
+    pub(crate) rank: usize,
 }
 
 /// The names of all columns.
-pub(super) struct Names(Vec<ColumnNames>);
+pub(crate) struct Names(Vec<ColumnNames>);
 
 enum ColumnNames {
     /// The user has named the field.
@@ -110,16 +110,16 @@ enum ColumnNames {
 
 /// Remembers the meanings of the names that the lines of one format bring with them.
 #[derive(Default)]
-pub(super) struct MeaningCache(ahash::HashMap<Vec<u8>, Meaning>);
+pub(crate) struct MeaningCache(ahash::HashMap<Vec<u8>, Meaning>);
 
 impl Meaning {
-    pub(super) fn is_any_of(&self, columns: &[usize]) -> bool {
+    pub(crate) fn is_any_of(&self, columns: &[usize]) -> bool {
         self.columns.iter().any(|column| columns.contains(&column.index))
     }
 }
 
 impl Names {
-    pub(super) fn new(options: &Options) -> Self {
+    pub(crate) fn new(options: &Options) -> Self {
         let given = |column: usize| options.field(OWN_FIELDS.get(column)?);
 
         let mut columns = Vec::new();
@@ -146,7 +146,7 @@ impl Names {
     }
 
     /// What a field of a format means.
-    pub(super) fn meaning(&self, field: &[u8], format: &Format) -> Meaning {
+    pub(crate) fn meaning(&self, field: &[u8], format: &Format) -> Meaning {
         let name = normalized(field);
         let alias =
             format.aliases.iter().find(|(own, _)| own.as_bytes().eq_ignore_ascii_case(field));
@@ -179,7 +179,7 @@ impl ColumnNames {
 
 impl MeaningCache {
     /// Gives `take` the meaning of a field.
-    pub(super) fn with(
+    pub(crate) fn with(
         &mut self,
         names: &Names,
         field: &[u8],

@@ -9,21 +9,21 @@
 use std::collections::BTreeSet;
 
 use memchr::memmem;
-
 use tollkeeper_engine::cold_sort::ColdSort;
 
-use super::error::LineError;
-use super::fields::{Fields, Timing};
-use super::formats::{FORMATS, Format, GIVEN, Gateway, HEROKU, Syntax};
+use crate::error::LineError;
+use crate::fields::names::{HOST_BEFORE, IP, METHOD, Meaning, MeaningCache, Names, PATH, STATUS};
+use crate::fields::values::{AddressKind, is_bare_address, is_status};
+use crate::fields::{Fields, Timing};
+use crate::formats::{FORMATS, Format, GIVEN, Gateway, HEROKU, Syntax};
+use crate::input::prefix::{Cut, cut, cuts, is_host};
+use crate::options::{ALWAYS, Options};
+
 use super::heroku::{HerokuLine, SourceSample};
 use super::messages::{has_level_and_text, is_message};
 use super::named::NamedReader;
-use super::names::{HOST_BEFORE, IP, METHOD, Meaning, MeaningCache, Names, PATH, STATUS};
-use super::options::{ALWAYS, Options};
-use super::prefix::{Cut, cut, cuts, is_host};
 use super::table::{Row, Table};
 use super::text::{Fit, TextReader};
-use super::values::{AddressKind, is_bare_address, is_status};
 
 /// The most layouts that are tried first.
 const USUAL_LAYOUTS_MAX: usize = 8;
@@ -36,21 +36,21 @@ const DIRECTIVES: [&str; 5] = ["#Fields:", "#Version:", "#Software:", "#Date:", 
 
 /// A line that is a request. Its values are in [`Recognizer::fields`].
 #[derive(Clone, Copy)]
-pub(super) struct Reading {
-    pub(super) format: &'static Format,
-    pub(super) timing: Timing,
-    pub(super) grade: Grade,
+pub(crate) struct Reading {
+    pub(crate) format: &'static Format,
+    pub(crate) timing: Timing,
+    pub(crate) grade: Grade,
     /// How many words before the format's own were skipped.
-    pub(super) prefix_words: usize,
+    pub(crate) prefix_words: usize,
     /// Whether the last of them is an address too.
-    pub(super) follows_address: bool,
+    pub(crate) follows_address: bool,
 }
 
 /// How well a reading is proven. The higher is the better.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Grade {
-    pub(super) address: AddressKind,
-    pub(super) fit: Fit,
+pub(crate) struct Grade {
+    pub(crate) address: AddressKind,
+    pub(crate) fit: Fit,
 }
 
 const BEST_GRADE: Grade = Grade { address: AddressKind::Address, fit: Fit::Exact };
@@ -76,9 +76,9 @@ enum LineReader {
 }
 
 /// Reads the lines of one file.
-pub(super) struct Recognizer<'n> {
+pub(crate) struct Recognizer<'n> {
     names: &'n Names,
-    pub(super) fields: Fields,
+    pub(crate) fields: Fields,
     readers: Vec<LineReader>,
     host_before: Meaning,
     /// Whether `readers` has only the user's pattern.
@@ -87,7 +87,7 @@ pub(super) struct Recognizer<'n> {
     usual_layouts: Vec<Layout>,
     usual_grade: Grade,
     /// How many of the first lines are requests, without the rows of tables.
-    pub(super) sampled_requests: usize,
+    pub(crate) sampled_requests: usize,
     /// Whether some of those has a path.
     has_paths: bool,
     /// Whether most of them begin with two addresses, of which the first varies more.
@@ -103,7 +103,7 @@ pub(super) struct Recognizer<'n> {
 
 impl<'n> Recognizer<'n> {
     /// For a file that begins with these lines.
-    pub(super) fn new(options: &Options, names: &'n Names, sample: &[Vec<u8>]) -> Self {
+    pub(crate) fn new(options: &Options, names: &'n Names, sample: &[Vec<u8>]) -> Self {
         let mut recognizer = Self {
             names,
             fields: Fields::new(options),
@@ -176,13 +176,13 @@ impl<'n> Recognizer<'n> {
     }
 
     /// The lines of a row of CSV that has not ended.
-    pub(super) fn unfinished_row_lines(&self) -> u64 {
+    pub(crate) fn unfinished_row_lines(&self) -> u64 {
         self.table.as_ref().map_or(0, Table::unfinished_row_lines)
     }
 
     /// Reads the next line. Returns `None` for a blank line, a comment, a header, or a part of a
     /// row.
-    pub(super) fn read(&mut self, line: &[u8]) -> Result<Option<Reading>, LineError> {
+    pub(crate) fn read(&mut self, line: &[u8]) -> Result<Option<Reading>, LineError> {
         if self.unfinished_row_lines() > 0 {
             return self.read_row(line);
         }

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use memchr::memmem;
 use serde_json::{Map, Value};
 
-use super::error::{LINE_BYTES_MAX, ReadError};
+use crate::error::{LINE_BYTES_MAX, ReadError};
+
 use super::lines::NumberedLine;
 use super::prefix::{Cut, cuts};
 
@@ -63,13 +64,13 @@ struct StreamKey {
 }
 
 /// Unwraps the lines of one file.
-pub(super) struct Wrappers {
+pub(crate) struct Wrappers {
     /// Docker marks the last part of a line with its line end. Some collectors remove all of those.
     has_line_ends: bool,
     /// The line that each stream has begun: the number of its first part, and its text so far.
     unfinished: BTreeMap<StreamKey, NumberedLine>,
     /// The names of the wrappers that were found.
-    pub(super) found: Vec<&'static str>,
+    pub(crate) found: Vec<&'static str>,
     /// Finds the `stdout` or `stderr` in a line of a container runtime.
     stream_finder: memmem::Finder<'static>,
     /// Find the companions of [`JSON_WRAPPERS`]. Most lines have none, and are not parsed twice.
@@ -78,7 +79,7 @@ pub(super) struct Wrappers {
 
 impl Wrappers {
     /// For a file that begins with these lines.
-    pub(super) fn new(sample: &[NumberedLine]) -> Self {
+    pub(crate) fn new(sample: &[NumberedLine]) -> Self {
         let mut companion_finders = Vec::new();
         for name in JSON_WRAPPERS.iter().flat_map(|wrapper| wrapper.companions) {
             companion_finders.push(memmem::Finder::new(&format!("\"{name}\"")).into_owned());
@@ -102,12 +103,12 @@ impl Wrappers {
     }
 
     /// Prepares to get the file's lines again from the first.
-    pub(super) fn rewind(&mut self) {
+    pub(crate) fn rewind(&mut self) {
         self.unfinished.clear();
     }
 
     /// A line without its wrappers and colours, or `None` if its last part is still to come.
-    pub(super) fn unwrap<'l>(
+    pub(crate) fn unwrap<'l>(
         &mut self,
         number: u64,
         line: &'l [u8],
@@ -139,7 +140,7 @@ impl Wrappers {
     }
 
     /// Takes a line whose last part has not come, with its number.
-    pub(super) fn pop_unfinished(&mut self) -> Option<NumberedLine> {
+    pub(crate) fn pop_unfinished(&mut self) -> Option<NumberedLine> {
         self.unfinished.pop_first().map(|(_, line)| line)
     }
 

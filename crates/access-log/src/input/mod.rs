@@ -1,0 +1,10 @@
+//! Turns the bytes of a file into the lines that the server wrote.
+//!
+//! `packing` decompresses the file, and `lines` and `documents` split it into lines. `wrappers` and
+//! `prefix` remove what container runtimes and log collectors added to each line.
+
+mod documents;
+pub(crate) mod lines;
+mod packing;
+pub(crate) mod prefix;
+pub(crate) mod wrappers;

@@ -1,0 +1,13 @@
+//! Detects the format of a file, and parses its lines into named fields.
+//!
+//! `recognize` chooses the parser, and `messages` identifies lines that are not requests. `text`
+//! and `heroku` parse lines of text. `named`, `json` and `table` parse lines and tables that name
+//! their own fields.
+
+pub(crate) mod heroku;
+mod json;
+pub(crate) mod messages;
+pub(crate) mod named;
+pub(crate) mod recognize;
+pub(crate) mod table;
+pub(crate) mod text;
