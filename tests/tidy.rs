@@ -100,10 +100,10 @@ const CRATES: &[(&str, &str)] = &[
         "arc_swap",
         "crates/service/src/lib.rs crates/engine/src/sync.rs crates/cluster/src/shareholder.rs",
     ),
-    ("regex_automata", "crates/policy/src/runtime/regex.rs"),
-    ("regex_syntax", "crates/policy/src/runtime/regex.rs"),
+    ("regex_automata", "crates/policy/src/runtime/matching/regex.rs"),
+    ("regex_syntax", "crates/policy/src/runtime/matching/regex.rs"),
     ("axum", "protocol/src/client/tower/request.rs"),
-    ("base64", "crates/node/src/webhook/delivery.rs crates/policy/src/runtime/carried"),
+    ("base64", "crates/node/src/webhook/delivery.rs crates/policy/src/runtime/attributes/carried"),
     // It is unmaintained. To replace it, only one file must change.
     ("bincode", "crates/cluster/src/formats/wire/values.rs"),
     // For payloads with several owners.
@@ -275,7 +275,7 @@ const BREAKS: &[(&str, &str, &str)] = &[
     ("protocol/src/codec.rs", "use crate::client::X;", "`client::X`"),
     ("crates/engine/src/time.rs", "use std::{collections::X, net::Y};", "`std::net::Y`"),
     ("crates/engine/src/kinds/quota.rs", "use core::sync::atomic::X;", "`core::sync::atomic::X`"),
-    ("crates/policy/src/runtime/key.rs", "async fn f() {}", "`async`"),
+    ("crates/policy/src/runtime/limit/key.rs", "async fn f() {}", "`async`"),
     ("crates/service/src/lib.rs", "use std::time::Instant as I;", "`Instant`"),
     ("tests/admin.rs", "#![allow(dead_code, unsafe_code)]", "`unsafe_code`"),
     ("crates/policy/src/text/route.rs", "use toml as t;", "crate `toml`"),

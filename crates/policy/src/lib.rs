@@ -91,49 +91,48 @@ pub use operator::principals::{
 };
 pub use path::is_same_path;
 pub use proxies::{HopSyntax, ProxyNetwork, ProxyNetworkError, TrustedProxies};
-pub use runtime::address::{UNKNOWN_ADDRESS, parse_address};
-pub use runtime::answer::NoShare;
-pub use runtime::capacity::Capacity;
-pub use runtime::carried::AMBIGUOUS_VALUE;
+pub use runtime::attributes::address::{UNKNOWN_ADDRESS, parse_address};
+pub use runtime::attributes::carried::AMBIGUOUS_VALUE;
 #[cfg(any(test, fuzzing))]
-pub use runtime::carried::fuzz::carried as fuzz_carried;
-pub use runtime::charge::Context;
-pub use runtime::denying_rules::DenyingRules;
-pub use runtime::envoy::EnvoySettings;
-pub use runtime::explain::{AnswerExplanation, Applicability, Explanation, LimitExplanation};
-pub use runtime::facts::AccountAndTier;
-pub use runtime::handle::{Handle, OutageReply};
-pub use runtime::identities::{
+pub use runtime::attributes::carried::fuzz::carried as fuzz_carried;
+pub use runtime::attributes::identities::{
     ACCOUNT, Account, AccountRef, Identities, Identity, IdentityHasher, IdentityIndex,
     account_attribute, is_about_accounts, is_null, is_placeholder, is_transition, of_account,
     short_hash,
 };
-pub use runtime::key_scheme::KeyScheme;
-pub use runtime::limit::{Alerts, ChainRole, Charging, Limit, Retention, UnfitValue};
-pub use runtime::limits::Limits;
-pub use runtime::liveness::{
+pub use runtime::attributes::request::{Request, RequestPart, ValueProblem};
+pub use runtime::attributes::resolved::{Lack, ResolveError, Resolved};
+pub use runtime::billing::roles::Role;
+pub use runtime::billing::totals::{AttributeChange, KeptSize, RunningWindow};
+pub use runtime::handle::envoy::EnvoySettings;
+pub use runtime::handle::limits::Limits;
+pub use runtime::handle::meters::Meters;
+pub use runtime::handle::routing::Routing;
+pub use runtime::handle::single_limit::SingleLimit;
+pub use runtime::handle::slots::{AttributeSlot, Need, SlotUse, Slots};
+pub use runtime::handle::{Handle, OutageReply};
+pub use runtime::inspect::explain::{
+    AnswerExplanation, Applicability, DenyingRules, Explanation, LimitExplanation,
+};
+pub use runtime::inspect::liveness::{
     AddressRole, Evidence, Finding, FindingKind, Guard, NeverApplied, Occasion, Sample,
 };
-pub use runtime::meters::Meters;
-pub use runtime::name::{KeptSize, NAME_VALUE_BYTES_MAX, name_attributes, name_has};
-pub use runtime::overrides::{Override, Overrides};
-pub use runtime::pricing::Pricing;
+pub use runtime::inspect::subject::{HASH, ParseHashError, Subject, parse_hash};
+pub use runtime::inspect::usage::{CounterUsage, UnknownCounter, Usage};
+pub use runtime::limit::answer::NoShare;
+pub use runtime::limit::capacity::Capacity;
+pub use runtime::limit::charge::Context;
+pub use runtime::limit::key_scheme::KeyScheme;
+pub use runtime::limit::name::{NAME_VALUE_BYTES_MAX, name_attributes, name_has};
+pub use runtime::limit::overrides::{Override, Overrides};
+pub use runtime::limit::pricing::Pricing;
+pub use runtime::limit::scratch::Scratch;
+pub use runtime::limit::{Alerts, ChainRole, Charging, Limit, Retention, UnfitValue};
+pub use runtime::matching::rules::{Rule, Rules};
 pub use runtime::render::{Rendered, Requester};
-pub use runtime::report::{ResolvedReport, SkippedLimit};
-pub use runtime::request::{Request, ValueProblem};
-pub use runtime::reserve::{Price, follow_up_amounts};
-pub use runtime::resolve::RequestPart;
-pub use runtime::resolved::{Lack, ResolveError, Resolved};
-pub use runtime::roles::Role;
-pub use runtime::routing::Routing;
-pub use runtime::rules::{Rule, Rules};
-pub use runtime::running::{AttributeChange, RunningWindow};
-pub use runtime::scratch::Scratch;
-pub use runtime::single_limit::SingleLimit;
-pub use runtime::slots::{AttributeSlot, Need, SlotUse, Slots};
-pub use runtime::structured::window_secs;
-pub use runtime::subject::{HASH, ParseHashError, Subject, parse_hash};
-pub use runtime::usage::{CounterUsage, UnknownCounter, Usage};
+pub use runtime::resolving::facts::AccountAndTier;
+pub use runtime::resolving::resolve::{Price, ResolvedReport, SkippedLimit, follow_up_amounts};
+pub use runtime::templates::structured::window_secs;
 pub use script::report::{TestFailure, TestOutcome, TestReport, render_report};
 pub use text::amount::{Measure, format_duration};
 pub use text::amount::{ValueTextError, parse_amount, parse_duration};

@@ -1,6 +1,6 @@
 //! The overrides that operators have set, as they wrote them. They do not depend on a policy.
 //!
-//! Clones share their data, and no change or search walks all of them: see `runtime/trie.rs`.
+//! Clones share their data, and no change or search walks all of them: see `runtime/collections/trie.rs`.
 
 use tollkeeper_engine::key::{KeySpace, Seed};
 use tollkeeper_engine::kinds::Period;

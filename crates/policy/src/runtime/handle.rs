@@ -3,25 +3,46 @@
 //! A caller looks up once by name what a request brings (slots, meters) and what a reply contains
 //! (limits, headers). After that, requests and replies have positions instead of names.
 
+pub(crate) mod slots;
+
+pub(crate) mod meters;
+
+pub(crate) mod tiers;
+
+pub(crate) mod accounts;
+
+pub(crate) mod routing;
+
+pub(crate) mod route_index;
+
+pub(crate) mod limits;
+
+pub(crate) mod single_limit;
+
+pub(crate) mod prepared;
+
+pub(crate) mod envoy;
+
 use std::sync::Arc;
 
 use tollkeeper_engine::charge::LimitId;
 
 use crate::text::words::WhenUnavailable;
 
-use super::accounts::AccountSlots;
-use super::envoy::EnvoySettings;
+use super::attributes::request::NO_SLOT;
 use super::limit::{Limit, UnfitValue};
-use super::limits::Limits;
-use super::meters::Meters;
-use super::prepared::PreparedCharges;
-use super::reply::ReplyTemplates;
-use super::request::NO_SLOT;
-use super::routing::Routing;
-use super::rules::Rules;
-use super::single_limit::SingleLimit;
-use super::slots::Slots;
-use super::tiers::Tiers;
+use super::matching::rules::Rules;
+use super::templates::reply::ReplyTemplates;
+
+use accounts::AccountSlots;
+use envoy::EnvoySettings;
+use limits::Limits;
+use meters::Meters;
+use prepared::PreparedCharges;
+use routing::Routing;
+use single_limit::SingleLimit;
+use slots::Slots;
+use tiers::Tiers;
 
 /// An API or one of its classes.
 #[derive(Clone)]
@@ -204,5 +225,14 @@ impl Handle {
         self.limits
             .iter()
             .any(|limit| limit.charging.counts_reports() || limit.charging.clears.is_some())
+    }
+
+    /// Whether operators can record an attribute for accounts, so that requests need not bring it.
+    pub fn is_recordable(&self, attribute: &str) -> bool {
+        match attribute {
+            "account" => self.identities().next().is_some(),
+            "tier" => self.identities().next().is_some() || self.reads_account(),
+            _ => self.account_attributes().any(|known| known == attribute),
+        }
     }
 }

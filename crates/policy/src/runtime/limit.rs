@@ -3,6 +3,34 @@
 //! A limit with several windows, such as `fixed = "5/min, 50/day"`, becomes one [`Limit`] for each
 //! of them.
 
+pub(crate) mod key;
+
+pub(crate) mod entries;
+
+pub(crate) mod key_scheme;
+
+pub(crate) mod name;
+
+pub(crate) mod capacity;
+
+pub(crate) mod scale;
+
+pub(crate) mod calendar;
+
+pub(super) mod transition;
+
+pub(crate) mod pricing;
+
+pub(crate) mod sum;
+
+pub(crate) mod overrides;
+
+pub(crate) mod charge;
+
+pub(crate) mod scratch;
+
+pub(crate) mod answer;
+
 use tollkeeper_engine::charge::{ChargeOn, Effect, LimitId};
 use tollkeeper_engine::memory::Share;
 use tollkeeper_engine::quota::{Kind, Quota};
@@ -14,13 +42,14 @@ use crate::range::is_malformed_number;
 use crate::text::quota::format_quota;
 use crate::text::words::{AnswerFrom, Mode, WhenUnavailable};
 
-use super::calendar::CalendarWindow;
-use super::capacity::Capacity;
-use super::key_scheme::KeyScheme;
-use super::matcher::Matcher;
-use super::pricing::Pricing;
-use super::scope::Scope;
-use super::values::Values;
+use super::matching::matcher::Matcher;
+use super::matching::scope::Scope;
+use super::matching::values::Values;
+
+use calendar::CalendarWindow;
+use capacity::Capacity;
+use key_scheme::KeyScheme;
+use pricing::Pricing;
 
 /// One window of a limit, or the whole limit if its kind has no windows.
 #[derive(Clone)]

@@ -4,86 +4,51 @@
 //! `charge` computes what each of them charges, and `render` writes the HTTP reply to the engine's
 //! decision. `explain` and `usage` answer people from the same tables.
 //!
-//! Within this folder, each group of modules below imports only itself and the groups above it.
+//! Each module below imports only those above it.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | [`collections`] | data structures that know nothing about policies |
+//! | [`attributes`] | a request, its attributes and its account |
+//! | [`matching`] | routes, conditions and rules |
+//! | [`limit`] | one limit: its key, quota, cost, overrides and charge |
+//! | [`templates`] | templates for the headers and bodies of replies |
+//! | [`handle`] | the compiled tables of one API or class |
+//! | [`resolving`] | from a request to its charges |
+//! | [`render`] | from a decision to its reply |
+//! | [`inspect`] | queries of operators |
+//! | [`billing`] | chains, payments and totals, which a plain rate-limit check does not need |
 
-// One request, and the parts of a limit that look at it.
-pub(crate) mod address;
-pub(crate) mod bit_set;
-pub(crate) mod bytes;
-pub(crate) mod calendar;
-pub(crate) mod carried;
-pub(crate) mod declared;
-pub(crate) mod entries;
-pub(crate) mod identities;
-pub(crate) mod key;
-pub(crate) mod matcher;
-pub(crate) mod regex;
-pub(crate) mod request;
-pub(crate) mod resolved;
-pub(crate) mod router;
-pub(crate) mod scale;
-pub(crate) mod scratch;
-pub(crate) mod sum;
-mod transition;
-pub(crate) mod trie;
-pub(crate) mod values;
+pub(crate) mod collections;
 
-// A limit, its overrides and its charge.
-pub(crate) mod answer;
-pub(crate) mod capacity;
-pub(crate) mod charge;
-pub(crate) mod key_scheme;
+pub(crate) mod attributes;
+
+pub(crate) mod matching;
+
 pub(crate) mod limit;
-pub(crate) mod overrides;
-pub(crate) mod pricing;
-pub(crate) mod scope;
 
-// Templates of replies.
-mod escape;
-mod quantities;
-pub(crate) mod reply;
-pub(crate) mod structured;
-pub(crate) mod template;
+pub(crate) mod templates;
 
-// A handle and its parts.
-pub(crate) mod accounts;
-mod deref_to_slice;
-pub(crate) mod envoy;
 pub(crate) mod handle;
-pub(crate) mod limits;
-pub(crate) mod meters;
-pub(crate) mod prepared;
-pub(crate) mod route_index;
-pub(crate) mod routing;
-pub(crate) mod rules;
-pub(crate) mod single_limit;
-pub(crate) mod slots;
-pub(crate) mod tiers;
 
-// From a request to its charges and its reply.
-mod attributes;
-mod chains;
-mod descriptors;
-pub(crate) mod facts;
-mod free;
-mod half_route;
-pub(crate) mod name;
-mod partly_known;
-mod payments;
-mod plain;
-mod problems;
+pub(crate) mod resolving;
+
 pub(crate) mod render;
-pub(crate) mod report;
-pub(crate) mod reserve;
-pub(crate) mod resolve;
-mod totals;
 
-// What operators ask a handle.
-mod customer;
-pub(crate) mod denying_rules;
-pub(crate) mod explain;
-pub(crate) mod liveness;
-pub(crate) mod roles;
-pub(crate) mod running;
-pub(crate) mod subject;
-pub(crate) mod usage;
+pub(crate) mod inspect;
+
+pub(crate) mod billing;
+
+// The modules that the rest of the crate uses.
+pub(crate) use attributes::{address, identities, request, resolved};
+pub(crate) use collections::{bit_set, bytes, trie};
+pub(crate) use handle::{
+    accounts, envoy, limits, meters, prepared, route_index, routing, single_limit, slots, tiers,
+};
+pub(crate) use inspect::subject;
+pub(crate) use limit::{
+    answer, calendar, capacity, charge, entries, key, key_scheme, name, overrides, pricing, scale,
+    scratch, sum,
+};
+pub(crate) use matching::{matcher, regex, router, rules, scope, values};
+pub(crate) use templates::{reply, template};

@@ -9,24 +9,27 @@ use tollkeeper_engine::time::{Nanos, Now};
 use crate::maxima::{TEXT_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::text::words::{BodyType, Pick, WhenUnavailable};
 
-use super::charge::Context;
-use super::escape::Escape;
+use super::attributes::identities::Identities;
+use super::attributes::request::Request;
+use super::attributes::resolved::Resolved;
 use super::handle::Handle;
-use super::identities::Identities;
+use super::handle::tiers::Tier;
 use super::limit::Limit;
-use super::reply::DenialTemplates;
-use super::request::Request;
-use super::resolved::Resolved;
-use super::structured;
-use super::template::{Placeholder, PlaceholderValues, Quantity, ShownLimit, Template};
-use super::tiers::Tier;
+use super::limit::charge::Context;
+use super::templates::escape::Escape;
+use super::templates::reply::DenialTemplates;
+use super::templates::structured;
+use super::templates::template::{Placeholder, PlaceholderValues, Quantity, ShownLimit, Template};
 
 pub(crate) const STATUS_OK: u16 = 200;
+
 const STATUS_BAD_REQUEST: u16 = 400;
+
 pub(crate) const STATUS_TOO_MANY_REQUESTS: u16 = 429;
 
 // With this much room, the usual headers and the usual body take one allocation each.
 const USUAL_HEADERS_BYTES: usize = 128;
+
 const USUAL_BODY_BYTES: usize = 256;
 
 /// The HTTP reply to one check. Its buffers are reused.
@@ -510,8 +513,8 @@ mod tests {
     use tollkeeper_engine::table::{Stamp, Table};
 
     use super::*;
-    use crate::runtime::charge::Context;
-    use crate::runtime::scratch::Scratch;
+    use crate::runtime::limit::charge::Context;
+    use crate::runtime::limit::scratch::Scratch;
     use crate::testing::{SEED, compile_text};
 
     const POLICY: &str = "schema = 1

@@ -1,0 +1,253 @@
+//! Follows `otherwise`: gives a request the charges of the limits that may pay in place of its own.
+//! The [engine](tollkeeper_engine::chain) chooses among them.
+//!
+//! A chain ends before a link that is for other requests, is off, has no value in its tables, or
+//! needs an attribute that the request lacks. Nobody gains by leaving such an attribute out. It
+//! ends after a link that is blocked, and after one for which the request is
+//! [free](crate::runtime::resolving::free). A split chain also ends after a link in shadow mode.
+
+use core::ops::Range;
+
+use tollkeeper_engine::chain::LINKS_MAX;
+use tollkeeper_engine::charge::{Charge, ChargeOn, Effect, Link, Sharing};
+use tollkeeper_engine::decision::{Decision, Reading, Verdict};
+use tollkeeper_engine::quota::Quota;
+
+use crate::runtime::attributes::request::{BadSlot, Facts, ValueProblem};
+use crate::runtime::attributes::resolved::ResolveError;
+use crate::runtime::handle::limits::Limits;
+use crate::runtime::limit::Limit;
+use crate::runtime::limit::charge::{ChargeError, Context, OwnCharges, RequestCache};
+
+impl OwnCharges<'_> {
+    /// The index in the handle of the limit at a position.
+    fn limit(&self, position: usize) -> usize {
+        self.limits[self.limits.len() - self.count + position].into()
+    }
+
+    fn charge(&mut self, position: usize) -> &mut Charge {
+        let first = self.charges.len() - self.count;
+        &mut self.charges[first + position]
+    }
+
+    /// Makes a chain split.
+    fn split(&mut self, chain_number: u8, sharing: Sharing) {
+        let first = self.charges.len() - self.count;
+        let own = &mut self.charges[first..];
+        for charge in own.iter_mut().filter(|charge| is_in_chain(charge, chain_number)) {
+            *charge = charge.sharing(sharing);
+        }
+    }
+
+    fn truncate(&mut self, count: usize) {
+        self.charges.truncate(self.charges.len() - self.count + count);
+        self.limits.truncate(self.limits.len() - self.count + count);
+        self.count = count;
+    }
+}
+
+impl Limit {
+    /// Whether this is a link that has paid for an allowed request. In a split chain, a link in
+    /// shadow mode that lacks the units has not.
+    pub(in crate::runtime) fn has_paid_as_link(&self, reading: &Reading) -> bool {
+        if !self.chain.is_link() {
+            return false;
+        }
+        if self.chain.is_split { reading.pays() } else { !reading.is_on_standby() }
+    }
+}
+
+fn is_in_chain(charge: &Charge, chain_number: u8) -> bool {
+    charge.on.link().is_some_and(|link| link.chain == chain_number)
+}
+
+impl Limit {
+    /// Whether a charge has its quota from the word `block`, which unlike a quota of 0 ends a
+    /// chain.
+    pub(in crate::runtime) fn is_blocked(
+        &self,
+        charge: &Charge,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+    ) -> bool {
+        if !matches!(charge.quota, Quota::Blocked(_)) {
+            return false;
+        }
+
+        match self.overridden(facts, context).filter(|found| found.quota.is_some()) {
+            Some(found) => found.blocks,
+            None => {
+                self.chain.blocks.as_ref().is_some_and(|all| all.find(facts) == Ok(Some(&true)))
+            }
+        }
+    }
+}
+
+impl Limits {
+    /// The windows of the limit that a limit names in `otherwise`, each with its index.
+    pub fn fallback_of(&self, limit: &Limit) -> impl Iterator<Item = (u16, &Limit)> {
+        let next = limit.chain.otherwise;
+        (0..).zip(self).filter(move |(_, other)| Some(other.number) == next)
+    }
+
+    /// Whether one of the limits with these indexes falls back on `link`, directly or not.
+    pub(crate) fn reaches(&self, indexes: &[u16], link: &Limit) -> bool {
+        let names_it = |limit: &Limit| limit.chain.otherwise == Some(link.number);
+        let mut limits = indexes.iter().filter_map(|index| self.get(usize::from(*index)));
+        limits
+            .any(|limit| names_it(limit) || self.fallback_of(limit).any(|(_, next)| names_it(next)))
+    }
+
+    /// The last link that has paid in each chain of a decision. `limits` has the limit of each
+    /// reading.
+    pub fn payers<'a>(
+        &'a self,
+        limits: &'a [u16],
+        decision: &Decision,
+        readings: &'a [Reading],
+    ) -> impl Iterator<Item = &'a str> {
+        let count =
+            if self.has_chains() && decision.verdict == Verdict::Allow { limits.len() } else { 0 };
+
+        (0..count).filter_map(move |position| {
+            let name = self.payer_at(position, limits, readings)?;
+            let is_repeated =
+                (0..position).any(|earlier| self.payer_at(earlier, limits, readings) == Some(name));
+            (!is_repeated).then_some(name)
+        })
+    }
+
+    /// The name of the limit at a position, if it is the last link that has paid in its chain.
+    fn payer_at(&self, position: usize, limits: &[u16], readings: &[Reading]) -> Option<&str> {
+        let limit = self.get(usize::from(limits[position]))?;
+        let has_paid = limit.has_paid_as_link(readings.get(position)?);
+        (has_paid && !self.has_later_payer(position, limits, readings)).then_some(&*limit.name)
+    }
+
+    /// Makes the request's own limits the first links of their chains, and appends the others.
+    /// Returns whether the request is free for one of those.
+    #[inline(never)]
+    pub(in crate::runtime) fn append_links(
+        &self,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+        cache: &mut RequestCache<'_>,
+        mut own: OwnCharges<'_>,
+    ) -> Result<bool, ResolveError> {
+        let first_links_end = own.count;
+        let mut chain_number = 0_u8;
+        let mut from = 0;
+        let mut has_free = false;
+
+        while from < first_links_end {
+            // The windows of one limit stand side by side, and together they are one link.
+            let first_link = &self[own.limit(from)];
+            let end = (from..first_links_end)
+                .find(|position| self[own.limit(*position)].number != first_link.number);
+            let mut windows = from..end.unwrap_or(first_links_end);
+            from = windows.end;
+            if !first_link.chain.is_link() {
+                continue;
+            }
+
+            let mut splits = first_link.chain.is_split;
+            for rank in 0..LINKS_MAX {
+                let mut link = None;
+                let mut ends_chain = false;
+                for position in windows {
+                    let limit = &self[own.limit(position)];
+                    let charge = own.charge(position);
+                    charge.on =
+                        ChargeOn::Link(Link { chain: chain_number, rank, sharing: Sharing::Whole });
+                    link = Some(limit);
+
+                    let is_free = limit.pricing.is_free(charge.effect, charge.cost);
+                    ends_chain |= is_free || limit.is_blocked(charge, facts, context);
+                    ends_chain |= splits && charge.effect == Effect::Shadow;
+                    splits &= !is_free;
+                    has_free |= is_free;
+                }
+
+                let Some(link) = link.filter(|_| !ends_chain) else { break };
+                windows = self.append_fallback(link, facts, context, cache, &mut own)?;
+            }
+
+            if splits {
+                own.split(chain_number, first_link.sharing());
+            }
+            chain_number = chain_number.saturating_add(1);
+        }
+        Ok(has_free)
+    }
+
+    /// Appends the later links of the split chains that count a
+    /// [report](crate::runtime::limit::Charging::counts_reports). Each such link has only one
+    /// window.
+    #[inline(never)]
+    pub(in crate::runtime) fn append_reported_links(
+        &self,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+        cache: &mut RequestCache<'_>,
+        own: &mut OwnCharges<'_>,
+    ) -> Result<(), ResolveError> {
+        for first_link in 0..own.count {
+            let cost = own.charge(first_link).cost;
+            let mut next = self[own.limit(first_link)].chain.is_split.then_some(first_link);
+
+            for rank in 0..LINKS_MAX {
+                let Some(position) = next else { break };
+                let limit = &self[own.limit(position)];
+                let charge = own.charge(position);
+                charge.cost = cost;
+                charge.on = ChargeOn::Link(Link {
+                    chain: first_link as u8,
+                    rank,
+                    sharing: Sharing::SplitPastUse,
+                });
+
+                if charge.effect == Effect::Shadow || limit.is_blocked(charge, facts, context) {
+                    break;
+                }
+                next = self.append_fallback(limit, facts, context, cache, own)?.next();
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends the charges of the link after `limit`, and returns their positions.
+    fn append_fallback(
+        &self,
+        limit: &Limit,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+        cache: &mut RequestCache<'_>,
+        own: &mut OwnCharges<'_>,
+    ) -> Result<Range<usize>, ResolveError> {
+        let from = own.count;
+        for (index, window) in
+            self.fallback_of(limit).filter(|(_, next)| next.scope.includes(facts))
+        {
+            match window.checked_charge(facts, context, cache) {
+                Ok(None) => {}
+                Ok(Some(charge)) => {
+                    own.charges.push(charge);
+                    own.limits.push(index);
+                    own.count += 1;
+                }
+                Err(ChargeError::Value(BadSlot { found: ValueProblem::Missing, .. })) => {
+                    own.truncate(from);
+                    break;
+                }
+                Err(ChargeError::Value(BadSlot { slot, found })) => {
+                    return Err(ResolveError::BadAttribute { limit: Some(index), slot, found });
+                }
+                Err(ChargeError::Cost(found)) => {
+                    return Err(ResolveError::CostTooLarge { limit: index, found });
+                }
+            }
+        }
+
+        Ok(from..own.count)
+    }
+}

@@ -1,0 +1,31 @@
+//! Lets a struct that wraps a list be used like a slice.
+//!
+//! For example, [`Rules`](crate::runtime::matching::rules::Rules) has the rules of an API in its
+//! field `list`, beside other fields. After `deref_to_slice!(Rules, Rule)`, callers can write
+//! `rules[0]`, `rules.len()` and `for rule in &rules`.
+
+/// Implements `Deref` and `IntoIterator` for `$wrapper`, whose field `list` has the `$element`s.
+macro_rules! deref_to_slice {
+    ($wrapper:ty, $element:ty) => {
+        impl core::ops::Deref for $wrapper {
+            type Target = [$element];
+
+            #[inline(always)]
+            fn deref(&self) -> &[$element] {
+                &self.list
+            }
+        }
+
+        impl<'a> IntoIterator for &'a $wrapper {
+            type Item = &'a $element;
+            type IntoIter = core::slice::Iter<'a, $element>;
+
+            #[inline(always)]
+            fn into_iter(self) -> Self::IntoIter {
+                self.list.iter()
+            }
+        }
+    };
+}
+
+pub(in crate::runtime) use deref_to_slice;

@@ -1,0 +1,325 @@
+//! Charges that are prepared when a policy is loaded.
+//!
+//! Most limits depend on nothing but the customer's tier. So each handle has a charge for each
+//! limit and tier, complete but for the key, the cost and the calendar window. The table in
+//! [`charge`](crate::runtime::limit::charge) says when these charges are used.
+
+use tollkeeper_engine::charge::{Charge, ChargeOn};
+use tollkeeper_engine::key::{Key, KeyMask};
+use tollkeeper_engine::kinds::Boundaries;
+use tollkeeper_engine::quota::Quota;
+
+use crate::runtime::attributes::request::Facts;
+use crate::runtime::limit::Limit;
+use crate::runtime::limit::charge::{Context, RequestCache, cost_of};
+use crate::runtime::limit::key::KeyPart;
+use crate::text::words::Mode;
+
+/// The most charges that a handle prepares. If it would need more, it prepares none.
+const PREPARED_MAX: usize = 1024;
+
+/// The prepared charges of a handle.
+#[derive(Clone, Default)]
+pub(crate) struct PreparedCharges {
+    /// A row for each tier, and a last one for requests without a tier. Each row has a charge for
+    /// each limit, so 3 limits and 2 tiers make 9.
+    charges: Box<[PreparedCharge]>,
+    /// The number of limits, which is the length of a row.
+    limits: usize,
+}
+
+/// The charge of one limit for customers of one tier.
+#[derive(Clone)]
+pub(crate) struct PreparedCharge {
+    /// Its cost is that of one unit of the meter.
+    pub(in crate::runtime) charge: Charge,
+    pub(in crate::runtime) missing: Missing,
+    pub(in crate::runtime) mask: KeyMask,
+    /// Copies of [`KeyScheme::group`](crate::runtime::limit::key_scheme::KeyScheme::group) and
+    /// [`Pricing::meter`](crate::runtime::limit::pricing::Pricing::meter).
+    key_group: u16,
+    pub(in crate::runtime) meter: u16,
+    /// The cost of a request that names no amount of the meter.
+    pub(in crate::runtime) default_cost: u64,
+    /// Whether the charge needs no value but the one in `key_slot`, as the request has it.
+    pub(in crate::runtime) is_plain: bool,
+    /// The slot of the only attribute in the key. It means nothing unless `is_plain` is set and the
+    /// limit has a counter.
+    pub(in crate::runtime) key_slot: u16,
+}
+
+/// What a charge still lacks, besides its cost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::runtime) enum Missing {
+    /// Everything: [`Limit::charge`] makes it.
+    Everything,
+    /// Nothing: the limit has no counter.
+    Nothing,
+    Key,
+    /// The key, and the window of the calendar with this `spec`.
+    KeyAndWindow(u64),
+}
+
+impl PreparedCharges {
+    /// How many charges a handle with so many limits and tiers prepares.
+    pub(crate) fn count(limits: usize, tiers: usize) -> usize {
+        let count = limits.saturating_mul(tiers + 1);
+        if count <= PREPARED_MAX { count } else { 0 }
+    }
+
+    /// Prepares the charges of a handle's limits, for an API with so many tiers.
+    pub(crate) fn new(limits: &[Limit], tiers: usize) -> Self {
+        if Self::count(limits.len(), tiers) == 0 {
+            return Self::default();
+        }
+
+        let tiers = (0..tiers).map(|tier| Some(tier as u16)).chain([None]);
+        let of_tier = |tier| limits.iter().map(move |limit| PreparedCharge::new(limit, tier));
+        Self { charges: tiers.flat_map(of_tier).collect(), limits: limits.len() }
+    }
+
+    /// Gives each charge the number that its limit has now.
+    pub(crate) fn renumber(&mut self, limits: &[Limit]) {
+        for (prepared, limit) in self.charges.iter_mut().zip(limits.iter().cycle()) {
+            prepared.charge.limit = limit.id;
+        }
+    }
+
+    /// The charges for a tier, or for none, by the index of the limit. Empty if none are prepared.
+    #[inline]
+    pub(crate) fn of_tier(&self, tier: Option<u16>) -> &[PreparedCharge] {
+        let end = match tier {
+            Some(tier) => (usize::from(tier) + 1) * self.limits,
+            None => self.charges.len(),
+        };
+        self.charges.get(end.wrapping_sub(self.limits)..end).unwrap_or(&[])
+    }
+}
+
+impl PreparedCharge {
+    fn new(limit: &Limit, tier: Option<u16>) -> Self {
+        let facts = Facts::of_tier(tier);
+        let is_known_by_tier = limit.mode != Mode::Off
+            && limit.capacity.quotas.depends_only_on_tier()
+            && limit.pricing.costs.depends_only_on_tier()
+            && !limit.pricing.has_weights()
+            && !limit.is_payment()
+            && !limit.pricing.is_free_for(&facts);
+
+        let quota = limit.capacity.quotas.find(&facts).ok().flatten().copied().flatten();
+        let cost = limit.pricing.costs.find(&facts).ok().map(|cost| match limit.charging.on {
+            ChargeOn::Report => 0,
+            _ => cost.copied().unwrap_or(1),
+        });
+
+        let missing = match (&quota, &limit.capacity.calendar) {
+            _ if !is_known_by_tier || cost.is_none() => Missing::Everything,
+            (None, _) => Missing::Everything,
+            (Some(Quota::Cap(_)), _) if limit.keys.parts.is_empty() => Missing::Nothing,
+            (Some(Quota::Calendar(_)), Some(calendar)) => Missing::KeyAndWindow(calendar.spec),
+            (Some(_), _) => Missing::Key,
+        };
+
+        let has_fixed_calendar = limit
+            .capacity
+            .calendar
+            .as_ref()
+            .is_none_or(|calendar| calendar.slots().next().is_none());
+        let (is_plain, key_slot) = match (missing, &*limit.keys.parts) {
+            (Missing::Nothing, _) => (true, 0),
+            (Missing::Key | Missing::KeyAndWindow(_), [KeyPart::Slot(slot)]) => {
+                (has_fixed_calendar, *slot)
+            }
+            _ => (false, 0),
+        };
+
+        let cost = cost.unwrap_or(1);
+        Self {
+            charge: Charge {
+                key: Key::NONE,
+                quota: quota.unwrap_or(limit.quota),
+                cost,
+                limit: limit.id,
+                effect: limit.effect(),
+                on: limit.charging.on,
+            },
+            missing,
+            mask: limit.keys.space.mask(),
+            key_group: limit.keys.group,
+            meter: limit.pricing.meter,
+            default_cost: limit.pricing.default_cost(cost),
+            is_plain,
+            key_slot,
+        }
+    }
+
+    /// Appends the charge for a request to which the limit applies. Returns `false` if it cannot,
+    /// and appends nothing: then [`Limit::charge`] has the charge, or the error.
+    #[inline]
+    pub(crate) fn append_to(
+        &self,
+        charges: &mut Vec<Charge>,
+        limit: &Limit,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+        cache: &mut RequestCache<'_>,
+    ) -> bool {
+        if context.overrides.is_some_and(|overrides| overrides.touches(self.charge.limit)) {
+            return false;
+        }
+
+        let key = match self.missing {
+            Missing::Everything => return false,
+            Missing::Nothing => Key::NONE,
+            Missing::Key | Missing::KeyAndWindow(_) => {
+                match cache.values_hash(self.key_group, limit, facts) {
+                    Some(hash) => self.mask.key(hash),
+                    None => return false,
+                }
+            }
+        };
+
+        let window = match self.missing {
+            Missing::KeyAndWindow(spec) => match cache.window(spec, limit, facts, context.calendar)
+            {
+                Some(Ok(window)) => Some(window),
+                _ => return false,
+            },
+            _ => None,
+        };
+
+        let amount = facts.request.costs.get(usize::from(self.meter));
+        let Ok(cost) = cost_of(amount, self.charge.cost, self.default_cost) else { return false };
+        self.complete(charges, key, cost, window);
+        true
+    }
+
+    #[inline(always)]
+    pub(in crate::runtime) fn complete(
+        &self,
+        charges: &mut Vec<Charge>,
+        key: Key,
+        cost: u64,
+        window: Option<Boundaries>,
+    ) {
+        let charge = charges.push_mut(Charge::BLANK);
+        *charge = self.charge;
+        charge.key = key;
+        charge.cost = cost;
+
+        if let Some(window) = window
+            && let Quota::Calendar(calendar) = &mut charge.quota
+        {
+            calendar.move_to(window);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tollkeeper_engine::time::{SECOND, UtcTime};
+
+    use super::*;
+    use proptest::prelude::*;
+
+    use core::cell::Cell;
+
+    use crate::maxima::SLOTS_MAX;
+    use crate::runtime::attributes::request::Request;
+    use crate::runtime::attributes::resolved::ResolveError;
+    use crate::runtime::handle::Handle;
+    use crate::runtime::handle::slots::AttributeSlot;
+    use crate::runtime::limit::overrides::Overrides;
+    use crate::runtime::limit::scratch::Scratch;
+    use crate::testing::{EXAMPLES, Numbers, OverrideText, Source, compile};
+
+    /// Limits whose charges can be prepared for all tiers, for some, or for none.
+    const POLICY: &str = r#"schema = 1
+[api.a]
+tiers = ["free", "pro"]
+[api.a.limit]
+all    = { per = ["user"], meter = "tokens", calendar = "9/month", tz = "attr.zone" }
+plain  = { per = ["user", "free"], calendar = "5/day, 20/month", tz = "Asia/Kolkata" }
+some   = { per = ["user"], bucket.tier = { free = "2/min", pro = "unlimited" } }
+other  = { per = ["user"], fixed.tier = { free = "2/min", "*" = "3/min" } }
+dear   = { per = ["user"], bucket = "9/s", cost.tier = { free = 3, pro = 1 } }
+by     = { per = ["user"], bucket.attr.zone = { UTC = "9/s", "*" = "8/s" } }
+off    = { per = ["user"], bucket = "9/s", mode = "off" }
+shadow = { per = ["user"], bucket = "9/s", mode = "shadow", charge = "always" }
+late   = { per = ["user"], bucket = "9/s", charge = "reported", cost.tier = { free = 3, pro = 1 } }
+size   = { meter = "bytes", cap.tier = { free = 10, pro = "unlimited" } }
+"#;
+
+    fn resolved(
+        handle: &Handle,
+        request: &Request<'_>,
+        context: &Context<'_>,
+    ) -> Result<(String, Vec<u16>, bool), ResolveError> {
+        let (mut charges, mut limits) = (Vec::new(), Vec::new());
+        let scratch = &mut Scratch::default();
+        let resolved = handle.resolve(request, context, scratch, &mut charges, &mut limits)?;
+        Ok((format!("{charges:?}"), limits, resolved.unmatched))
+    }
+
+    /// A value for each slot of a handle, mostly one that is allowed.
+    fn values<'v>(handle: &'v Handle, picks: &[u8], path: &'v str) -> Vec<Option<&'v [u8]>> {
+        let pick = |of: &[&'v str], by: u8| of.get(usize::from(by) % (of.len() + 1)).copied();
+        let value = |(slot, by): (&AttributeSlot, &u8)| match &*slot.name {
+            "method" => pick(&["GET", "POST", "HEAD"], *by),
+            "path" => Some(path),
+            "tier" => pick(&handle.tiers().chain(["other"]).collect::<Vec<_>>(), *by),
+            "zone" => pick(&["UTC", "America/New_York", "UTC", "Asia/Kolkata", "Mars"], *by),
+            _ => pick(&["192.0.2.1", "192.0.2.2", "2001:db8::1", "2001:db8::2", "session"], *by),
+        };
+        handle.slots().iter().zip(picks).map(|of| value(of).map(str::as_bytes)).collect()
+    }
+
+    /// An override of a limit of the last policy, for all keys.
+    fn everybody<'t>(limit: &'t str, quota: Option<&'t str>) -> OverrideText<'t> {
+        let mode = quota.is_none().then_some(Mode::Enforce);
+        OverrideText { api: "a", limit, key: None, quota, mode, until: None }
+    }
+
+    /// Resolves each request with and without prepared charges, after the limits were renumbered.
+    #[test]
+    fn prepared_charges_agree_with_the_general_way() {
+        let own = Source { name: "prepared.toml", text: POLICY };
+        let sources: Vec<Source<'_>> = EXAMPLES.iter().copied().chain([own]).collect();
+        let mut policy = compile(&sources);
+        let mut numbers = Numbers::default();
+        numbers.assign(&mut compile(&EXAMPLES[1..])).unwrap();
+        numbers.assign(&mut policy).unwrap();
+        let mut overrides = Overrides::default();
+        for text in [everybody("dear", Some("8/s")), everybody("shadow", None)] {
+            overrides.add(&policy, &text).unwrap();
+        }
+        let without =
+            |handle: &Handle| Handle { prepared: PreparedCharges::default(), ..handle.clone() };
+        let handles: Vec<(&Handle, Handle)> =
+            policy.handles().iter().map(|handle| (handle, without(handle))).collect();
+        let (charged, refused) = (Cell::new(0), Cell::new(0));
+        const PATHS: [&str; 6] =
+            ["/", "/files", "/upload/stream", "/prompt/a", "/auth/login", "/v1/responses"];
+        let costs = prop::collection::vec(prop_oneof![8 => 0..9u64, 1 => Just(u64::MAX)], 0..4);
+        proptest!(|(
+            picks in prop::collection::vec(any::<u8>(), SLOTS_MAX),
+            path in prop::sample::select(&PATHS[..]),
+            costs in costs,
+            day in 0..800u64,
+            overridden in any::<bool>(),
+        )| {
+            let now = UtcTime::from_nanos((1_700_000_000 + day * 43_200) * SECOND);
+            let overrides = overridden.then_some(&overrides);
+            let context = Context { overrides, ..Context::at(now) };
+            for (handle, without) in &handles {
+                let values = values(handle, &picks, path);
+                let request = Request { values: &values, costs: &costs };
+                let prepared = resolved(handle, &request, &context);
+                let count = if prepared.is_ok() { &charged } else { &refused };
+                count.set(count.get() + 1);
+                prop_assert_eq!(prepared, resolved(without, &request, &context));
+            }
+        });
+        assert!(charged.get() > 1000 && refused.get() > 1000, "{charged:?} {refused:?}");
+    }
+}

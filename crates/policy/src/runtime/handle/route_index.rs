@@ -1,0 +1,261 @@
+//! Finds the limits that may apply to a request by its route sets, so that resolving looks at no
+//! others.
+
+use crate::runtime::limit::Limit;
+use crate::runtime::matching::router::RouteSetId;
+
+/// For each route set, the limits that it includes and excludes. Each limit is one bit in a list of
+/// 64-bit words.
+#[derive(Clone, Debug)]
+pub(crate) struct RouteIndex {
+    /// Limits that need no route set to include them.
+    anywhere: Box<[u64]>,
+    /// Limits that also have conditions, which must be checked for each request.
+    conditional: Box<[u64]>,
+    /// The changes of all route sets, one set after the other.
+    changes: Box<[WordChange]>,
+    /// For each route set, where its changes begin. One more entry says where the last ones end.
+    begins: Box<[u32]>,
+    /// The first word of limits for the route sets that all requests of the handle are in.
+    of_known: u64,
+    /// Whether all limits are for all requests in these sets.
+    pub(crate) has_all_for_known: bool,
+}
+
+/// What a route set changes in one word of limits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct WordChange {
+    word: usize,
+    /// Limits whose `on` names the set.
+    includes: u64,
+    /// Limits whose `except` names the set. This wins over `includes`.
+    excludes: u64,
+}
+
+impl RouteIndex {
+    /// Builds the index for a handle's limits. All its requests are in the route sets `known`.
+    pub(crate) fn new(limits: &[Limit], known: &[u64]) -> Self {
+        let nothing = vec![0; limits.len().div_ceil(64)].into_boxed_slice();
+        let mut anywhere = nothing.clone();
+        let mut conditional = nothing;
+        let mut of_sets: Vec<Vec<WordChange>> = Vec::new();
+
+        for (index, limit) in
+            limits.iter().enumerate().filter(|(_, limit)| !limit.chain.is_fallback)
+        {
+            let word = index / 64;
+            let bit = 1 << (index % 64);
+            let on = limit.scope.on.as_ref().filter(|on| on.conditions.is_empty());
+            if on.is_none() {
+                anywhere[word] |= bit;
+            }
+            let on_has_conditions = limit.scope.on.is_some() && on.is_none();
+            if on_has_conditions || !limit.scope.except.conditions.is_empty() {
+                conditional[word] |= bit;
+            }
+
+            for set in on.into_iter().flat_map(|on| on.sets.ids()) {
+                change_of(&mut of_sets, set, word).includes |= bit;
+            }
+            for set in limit.scope.except.sets.ids() {
+                change_of(&mut of_sets, set, word).excludes |= bit;
+            }
+        }
+
+        let mut changes = Vec::new();
+        let mut begins = vec![0];
+        for of_set in of_sets {
+            changes.extend(of_set);
+            begins.push(changes.len() as u32);
+        }
+        let index = Self {
+            anywhere,
+            conditional,
+            changes: changes.into(),
+            begins: begins.into(),
+            of_known: 0,
+            has_all_for_known: false,
+        };
+
+        let of_known = index.word(0, known);
+        let always = (of_known & !index.conditional(0)).count_ones() as usize;
+        Self {
+            of_known,
+            has_all_for_known: always == limits.len()
+                && !limits.iter().any(|limit| limit.chain.is_link()),
+            ..index
+        }
+    }
+
+    /// The limits that may apply to a request in these route sets, in order. `true` beside a limit
+    /// means that it has conditions, so the caller must ask
+    /// [`Scope::includes`](crate::runtime::matching::scope::Scope::includes). The others apply.
+    #[inline]
+    pub(crate) fn limits<'r>(&'r self, matched: &'r [u64]) -> ApplicableLimits<'r> {
+        self.limits_from(self.word(0, matched), matched)
+    }
+
+    /// The same for the route sets that [`RouteIndex::new`] was given.
+    #[inline]
+    pub(crate) fn limits_of_known<'r>(&'r self, known: &'r [u64]) -> ApplicableLimits<'r> {
+        self.limits_from(self.of_known, known)
+    }
+
+    #[inline]
+    fn limits_from<'r>(&'r self, left: u64, matched: &'r [u64]) -> ApplicableLimits<'r> {
+        ApplicableLimits {
+            route_index: self,
+            matched,
+            word: 0,
+            left,
+            conditional: self.conditional(0),
+        }
+    }
+
+    #[inline]
+    fn conditional(&self, word: usize) -> u64 {
+        self.conditional.get(word).copied().unwrap_or(0)
+    }
+
+    /// The limits of one word that may apply to the request.
+    #[inline]
+    fn word(&self, word: usize, matched: &[u64]) -> u64 {
+        let mut left = self.anywhere.get(word).copied().unwrap_or(0);
+        let mut excluded = 0;
+        for (at, sets) in matched.iter().enumerate() {
+            let mut sets = *sets;
+            while sets != 0 {
+                for change in self.changes_of(at * 64 + sets.trailing_zeros() as usize) {
+                    if change.word == word {
+                        left |= change.includes;
+                        excluded |= change.excludes;
+                    }
+                }
+                sets &= sets - 1;
+            }
+        }
+        left & !excluded
+    }
+
+    #[inline]
+    fn changes_of(&self, set: usize) -> &[WordChange] {
+        match self.begins.get(set..set + 2) {
+            Some(&[from, to]) => self.changes.get(from as usize..to as usize).unwrap_or(&[]),
+            _ => &[],
+        }
+    }
+}
+
+/// What a route set changes in a word. It is added if it is new. Words must come in order.
+fn change_of(of_sets: &mut Vec<Vec<WordChange>>, set: RouteSetId, word: usize) -> &mut WordChange {
+    let set = usize::from(set);
+    of_sets.resize_with(of_sets.len().max(set + 1), Vec::new);
+
+    let changes = &mut of_sets[set];
+    let known = changes.pop_if(|last| last.word == word);
+    changes.push_mut(known.unwrap_or(WordChange { word, ..WordChange::default() }))
+}
+
+/// A limit that may apply to a request, as far as its route says.
+pub(crate) struct Candidate {
+    /// Its index among the limits of the handle.
+    pub(crate) index: usize,
+    /// Whether it has further conditions, which the caller must still test.
+    pub(crate) has_conditions: bool,
+}
+
+/// The [`Candidate`]s for one request.
+pub(crate) struct ApplicableLimits<'r> {
+    route_index: &'r RouteIndex,
+    matched: &'r [u64],
+    word: usize,
+    /// Limits of the current word that are still to come.
+    left: u64,
+    /// Limits of the current word that have conditions.
+    conditional: u64,
+}
+
+impl Iterator for ApplicableLimits<'_> {
+    type Item = Candidate;
+
+    #[inline]
+    fn next(&mut self) -> Option<Candidate> {
+        while self.left == 0 {
+            self.word += 1;
+            if self.word >= self.route_index.anywhere.len() {
+                return None;
+            }
+            self.left = self.route_index.word(self.word, self.matched);
+            self.conditional = self.route_index.conditional(self.word);
+        }
+
+        let bit = self.left.trailing_zeros() as usize;
+        self.left &= self.left - 1;
+        Some(Candidate {
+            index: self.word * 64 + bit,
+            has_conditions: self.conditional >> bit & 1 == 1,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use tollkeeper_engine::test_effort::tiered;
+
+    use crate::runtime::attributes::request::{Facts, Request};
+    use crate::runtime::handle::Handle;
+    use crate::testing::{EXAMPLES, Source, compile};
+
+    /// Limits with and without route sets and conditions. There are more than a word has bits.
+    fn many() -> String {
+        let mut text = "schema = 1\n[api.a]\nclass.x = [\"POST /x\", \"/w/*\"]\n\
+                        class.y = [\"/y/:id\", \"POST /x\"]\n[api.a.limit]\n"
+            .to_owned();
+        let forms = [
+            "on = \"x\", ",
+            "on = [\"y\", \"GET /b\"], except = \"POST /x\", ",
+            "on = [\"y\", { user = \"u\" }], ",
+            "except = [\"x\", { user = \"u\" }], ",
+            "except = \"y\", ",
+            "",
+        ];
+        for number in 0..130 {
+            let form = forms[number % forms.len()];
+            text += &format!("l{number} = {{ {form}bucket = \"9/s\", per = [\"user\"] }}\n");
+        }
+        text
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(tiered(32, 256, 2000)))]
+
+        /// The index gives the same limits as asking each limit whether it applies.
+        #[test]
+        fn the_index_finds_the_limits_that_apply(
+            matched in prop::collection::vec(any::<u64>(), 0..4),
+            sparse in any::<bool>(),
+            user in prop::sample::select(vec!["u", "v"]),
+        ) {
+            let matched: Vec<u64> =
+                matched.iter().map(|word| if sparse { word & word >> 7 & word >> 31 } else { *word }).collect();
+            let many = many();
+            let sources = EXAMPLES.iter().copied().chain([Source { name: "many.toml", text: &many }]);
+            let policy = compile(&sources.collect::<Vec<_>>());
+            for handle in policy.handles() {
+                let values = vec![Some(user.as_bytes()); handle.slots().len()];
+                let request = Request { values: &values, costs: &[] };
+                let facts = Facts { matched: &matched, ..handle.unrouted(&request) };
+                let fits = |super::Candidate { index, has_conditions }| {
+                    let is_for_it = !has_conditions || handle.limits[index].scope.includes(&facts);
+                    is_for_it.then_some(index)
+                };
+                let found: Vec<usize> = handle.routing.index.limits(&matched).filter_map(fits).collect();
+                let applies = |handle: &Handle, index: &usize| handle.limits[*index].scope.includes(&facts);
+                let expected: Vec<usize> =
+                    (0..handle.limits.len()).filter(|index| applies(handle, index)).collect();
+                prop_assert_eq!(found, expected);
+            }
+        }
+    }
+}

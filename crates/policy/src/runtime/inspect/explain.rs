@@ -1,0 +1,565 @@
+//! Explains how a request would be resolved: whether each limit applies, with which key and which
+//! quota. It uses the same code as [`Handle::resolve`].
+//!
+//! # Deny rules
+//!
+//! Finds the [rules](crate::runtime::matching::rules::Rule) that deny a customer. An operator names
+//! only some attributes, such as `user=ann`. The customer's requests may have any route and any
+//! other attribute, so they are only [`PartlyKnown`].
+//!
+//! # Customers in replays
+//!
+//! Names the customer of a request, such as `user=ann`, for the report of a replay of logs. Unlike
+//! a server, a replay has the values of all attributes, and may show them.
+//!
+//! # Error messages
+//!
+//! Says in words why a request could not be resolved.
+
+use core::fmt;
+
+use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
+use tollkeeper_engine::key::Key;
+use tollkeeper_engine::quota::UNITS_MAX;
+
+use crate::runtime::attributes::address::{self, IP, IPV4_BITS, TEXT_BYTES};
+use crate::runtime::attributes::request::{
+    BadSlot, Facts, METHOD_SLOT, PATH_SLOT, Request, ValueProblem,
+};
+use crate::runtime::attributes::resolved::{ResolveError, Resolved};
+use crate::runtime::collections::bytes::lossy_text;
+use crate::runtime::handle::Handle;
+use crate::runtime::handle::limits::Limits;
+use crate::runtime::limit::Limit;
+use crate::runtime::limit::capacity::keeps_counter;
+use crate::runtime::limit::charge::{ChargeError, Context, OwnCharges, RequestCache};
+use crate::runtime::limit::key::{KeyPart, attribute_in};
+use crate::runtime::limit::key_scheme::KeyScheme;
+use crate::runtime::limit::name::append;
+use crate::runtime::limit::overrides::Override;
+use crate::runtime::limit::scratch::Scratch;
+use crate::runtime::matching::rules::RuleScope;
+use crate::runtime::resolving::partly_known::{PartlyKnown, Truth, Unknown};
+use crate::text::words::{AnswerFrom, Mode, RuleEffect};
+
+/// How a request would be resolved.
+#[derive(Clone, Debug)]
+pub struct Explanation {
+    /// Index in [`Handle::rules`] of the rule that answers the request.
+    pub rule: Option<u16>,
+    /// Name of the customer's tier, if one was found.
+    pub tier: Option<String>,
+    /// The account, if the API maps identities to accounts.
+    pub account: Option<String>,
+    /// All limits, in the order of [`Handle::limits`].
+    pub limits: Vec<LimitExplanation>,
+}
+
+/// How a cluster would answer a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AnswerExplanation {
+    /// How it would be allowed. `None` if the request charges no counter.
+    pub from: Option<AnswerFrom>,
+    /// The same in words, with the reason: `through the log, because …`.
+    pub why: String,
+}
+
+/// What one limit would do with a request.
+#[derive(Clone, Debug)]
+pub struct LimitExplanation {
+    /// Index in [`Handle::limits`].
+    pub limit: u16,
+    /// Whether it applies, or why it does not.
+    pub part: Applicability,
+    /// The names in `per`, each with its value.
+    pub key: Vec<(String, String)>,
+    /// The override for this key.
+    pub overridden: Option<Override>,
+}
+
+/// Whether a limit applies to a request, or why it does not.
+#[derive(Clone, Debug)]
+pub enum Applicability {
+    /// It applies, with this charge.
+    Charged(Charge),
+    /// It is for other requests.
+    OtherRequests,
+    /// Its `except` leaves the request out.
+    Excepted,
+    /// It is off.
+    Off,
+    /// Its tables have no value for the request.
+    NoValue,
+    /// The request lacks an attribute, and the limit lets such requests pass.
+    Skipped(String),
+    /// The request lacks an attribute that the limit needs, so it is denied.
+    Lacks(String),
+    /// It pays only in place of other limits, and the request's chains end before it.
+    Unreached,
+    /// The cost is above the maximum.
+    TooCostly,
+}
+
+impl fmt::Display for Applicability {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Charged(_) => f.write_str("applies"),
+            Self::OtherRequests => f.write_str("is for other requests"),
+            Self::Excepted => f.write_str("`except` leaves the request out"),
+            Self::Off => f.write_str("is off"),
+            Self::NoValue => f.write_str("its tables have no value for the request"),
+            Self::Skipped(what) => write!(f, "is skipped: {what}"),
+            Self::Lacks(what) => write!(f, "denies: {what}"),
+            Self::Unreached => f.write_str("is a fallback that the request does not reach"),
+            Self::TooCostly => f.write_str("the cost is more than can be charged"),
+        }
+    }
+}
+
+/// The titles of the rules that deny a customer's requests.
+#[derive(Clone, Debug)]
+pub struct DenyingRules {
+    /// The first one that denies all of them.
+    pub all: Option<String>,
+    /// If there is none, those that may deny some.
+    pub some: Vec<String>,
+}
+
+impl Handle {
+    /// Explains a request.
+    ///
+    /// # Errors
+    /// If the router cannot use the request's method or path, or an attribute is unclear.
+    pub fn explain(
+        &self,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Result<Explanation, ResolveError> {
+        self.slots
+            .with_attributes(request, |request| self.explain_values(request, context, scratch))
+    }
+
+    /// The slots of the attributes that a request lacks and that a limit for it needs, also if the
+    /// limit lets such requests pass. The request has its
+    /// [attributes](crate::Slots::with_attributes) already.
+    pub fn missing_slots(
+        &self,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Vec<u16> {
+        let Scratch { route, calendars } = scratch;
+        let Ok(facts) = self.facts(request, context, route) else { return Vec::new() };
+        let mut cache = RequestCache::new(calendars);
+
+        let mut slots = Vec::new();
+        for limit in &self.limits {
+            if limit.chain.is_fallback || limit.mode == Mode::Off || !limit.scope.includes(&facts) {
+                continue;
+            }
+            let charge = limit.checked_charge(&facts, context, &mut cache);
+            if let Err(ChargeError::Value(BadSlot { slot, found: ValueProblem::Missing })) = charge
+            {
+                slots.push(slot);
+            }
+        }
+        slots
+    }
+
+    fn explain_values(
+        &self,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Result<Explanation, ResolveError> {
+        let Scratch { route, calendars } = scratch;
+        let facts = self.facts(request, context, route)?;
+        self.check_unclear(None, &facts, context)?;
+
+        let mut cache = RequestCache::new(calendars);
+        let mut limits = Vec::new();
+        for (index, limit) in self.limits.iter().enumerate() {
+            limits.push(LimitExplanation {
+                limit: index as u16,
+                part: self.applicability(limit, &facts, context, &mut cache),
+                key: limit.keys.named_values(&facts),
+                overridden: limit.overridden(&facts, context),
+            });
+        }
+
+        if self.limits.has_chains() {
+            self.limits.explain_chains(&facts, context, &mut cache, &mut limits);
+        }
+
+        Ok(Explanation {
+            rule: self.rules.rule_for(&facts)?,
+            tier: facts.tier_name.map(lossy_text),
+            account: facts.account.map(lossy_text),
+            limits,
+        })
+    }
+
+    /// What a limit would do with a request, if it were in no chain.
+    fn applicability(
+        &self,
+        limit: &Limit,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+        cache: &mut RequestCache<'_>,
+    ) -> Applicability {
+        if limit.scope.on.as_ref().is_some_and(|on| !on.matches(facts)) {
+            return Applicability::OtherRequests;
+        }
+        if limit.scope.except.matches(facts) {
+            return Applicability::Excepted;
+        }
+
+        match limit.checked_charge(facts, context, cache) {
+            Ok(Some(charge)) => Applicability::Charged(charge),
+            Ok(None) if limit.mode_for(facts, context) == Mode::Off => Applicability::Off,
+            Ok(None) if limit.pricing.is_free_for(facts) => {
+                Applicability::Skipped("the request is free".to_owned())
+            }
+            Ok(None) => Applicability::NoValue,
+            Err(ChargeError::Cost(_)) => Applicability::TooCostly,
+            Err(ChargeError::Value(BadSlot { slot, found })) => {
+                let what = self.describe_problem(slot, found);
+                let is_enforced = limit.mode_despite(found, facts, context) == Mode::Enforce;
+                let only_ends_chain = limit.chain.is_fallback && found == ValueProblem::Missing;
+                if is_enforced && !only_ends_chain {
+                    Applicability::Lacks(what)
+                } else {
+                    Applicability::Skipped(what)
+                }
+            }
+        }
+    }
+
+    /// The rules that deny the customer with these attributes.
+    pub fn denying_rules(&self, request: &Request<'_>, context: &Context<'_>) -> DenyingRules {
+        self.slots.with_attributes(request, |request| self.rules_denying(request, context))
+    }
+
+    fn rules_denying(&self, request: &Request<'_>, context: &Context<'_>) -> DenyingRules {
+        let mut scratch = Scratch::default();
+        let has_route = request.value(METHOD_SLOT).is_some() && request.value(PATH_SLOT).is_some();
+        let routed = self.facts(request, context, &mut scratch.route).ok().filter(|_| has_route);
+        let facts = routed.unwrap_or_else(|| self.subject_facts(request, context));
+        let customer = PartlyKnown { handle: self, facts: &facts, unknown: Unknown::Unnamed };
+
+        let mut some = Vec::new();
+        for (rule, RuleScope { when, unless }) in self.rules.iter().zip(&self.rules.scopes) {
+            match (rule.effect, customer.matches_unless(when.as_ref(), unless)) {
+                (RuleEffect::Deny, Truth::Yes) => {
+                    return DenyingRules { all: Some(rule.title()), some: Vec::new() };
+                }
+                (RuleEffect::Deny, Truth::Maybe) => some.push(rule.title()),
+                _ => {}
+            }
+        }
+        DenyingRules { all: None, some }
+    }
+
+    /// Whether a request has a value in this slot, usable or not. A recorded tier is one, too.
+    pub fn has_value(&self, slot: u16, request: &Request<'_>, context: &Context<'_>) -> bool {
+        let facts = self.subject_facts(request, context);
+        if self.tiers.slot == Some(slot) { facts.names_tier } else { facts.value(slot).is_some() }
+    }
+
+    /// Writes the [name](crate::name_attributes) of the customer at a limit. Without a limit, or if
+    /// all callers share its counter, that is the name at any other limit, or else the address.
+    pub fn write_customer(
+        &self,
+        limit: Option<&Limit>,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        ip: Option<&[u8]>,
+        name: &mut Vec<u8>,
+    ) {
+        let facts = self.subject_facts(request, context);
+        for limit in limit.into_iter().chain(&self.limits) {
+            if limit.keys.write_customer(&facts, name) {
+                return;
+            }
+        }
+
+        name.clear();
+        if let Some(ip) = ip {
+            append(name, 0, IP, address::usual(ip, &mut [0; TEXT_BYTES]));
+        }
+    }
+
+    /// The tier of a request.
+    pub fn tier_name(&self, resolved: &Resolved) -> Option<&str> {
+        self.tiers().nth(resolved.tier?.into())
+    }
+
+    /// Whether an override gives the request's counter at a limit another quota.
+    pub fn is_overridden(
+        &self,
+        limit: &Limit,
+        key: Key,
+        request: &Request<'_>,
+        context: &Context<'_>,
+    ) -> bool {
+        let Some(overrides) = context.overrides else { return false };
+
+        let facts = self.subject_facts(request, context);
+        let found = limit.find_override(overrides, key, &facts, context.now);
+        found.is_some_and(|found| found.quota.is_some())
+    }
+
+    /// Says in words what is wrong with the value in a slot.
+    pub(crate) fn describe_problem(&self, slot: u16, found: ValueProblem) -> String {
+        let name = self.slots.get(usize::from(slot)).map_or("?", |slot| &*slot.name);
+        let origin =
+            self.slots.origin(slot.into()).map_or(String::new(), |origin| format!(" ({origin})"));
+
+        match found {
+            ValueProblem::Missing
+                if self.account.as_ref().is_some_and(|slots| slots.account == slot) =>
+            {
+                let identities: Vec<&str> = self.identities().collect();
+                let identities = identities.join(" or ");
+                format!("attribute `{name}` is missing, and none is recorded for {identities}")
+            }
+            ValueProblem::Missing => format!("attribute `{name}`{origin} is missing"),
+            ValueProblem::Ambiguous => {
+                format!(
+                    "attribute `{name}`{origin} has several values, or can be read in several ways"
+                )
+            }
+            ValueProblem::Invalid if self.is_number(slot) => {
+                let record =
+                    if self.is_of_account(slot) { ", also in the account's record" } else { "" };
+                format!("attribute `{name}`{origin} must be a whole number{record}")
+            }
+            ValueProblem::Invalid => {
+                format!("attribute `{name}`{origin} has a value that is not allowed")
+            }
+            ValueProblem::TooLong { bytes, bytes_max } => {
+                format!("attribute `{name}` must have at most {bytes_max} bytes, but has {bytes}")
+            }
+        }
+    }
+}
+
+impl Limits {
+    /// Gives links their positions in chains, and takes the charges from those that the request
+    /// does not reach.
+    fn explain_chains(
+        &self,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+        cache: &mut RequestCache<'_>,
+        explained: &mut [LimitExplanation],
+    ) {
+        let mut charges = Vec::new();
+        let mut limits = Vec::new();
+        for (found, limit) in explained.iter().zip(self) {
+            if let Applicability::Charged(charge) = found.part
+                && !limit.chain.is_fallback
+            {
+                charges.push(charge);
+                limits.push(found.limit);
+            }
+        }
+
+        let own = OwnCharges { count: charges.len(), charges: &mut charges, limits: &mut limits };
+        let refusing = match self.append_links(facts, context, cache, own) {
+            Err(ResolveError::BadAttribute { limit, .. }) => limit,
+            Err(ResolveError::CostTooLarge { limit, .. }) => Some(limit),
+            _ => None,
+        };
+
+        for (found, limit) in explained.iter_mut().zip(self) {
+            let would_decide = matches!(
+                found.part,
+                Applicability::Charged(_) | Applicability::Lacks(_) | Applicability::TooCostly
+            );
+            if let Some(position) = limits.iter().position(|index| *index == found.limit) {
+                found.part = Applicability::Charged(charges[position]);
+            } else if would_decide && limit.chain.is_fallback && refusing != Some(found.limit) {
+                found.part = Applicability::Unreached;
+            }
+        }
+    }
+
+    /// Explains how a cluster with this many nodes would answer a check without a request id.
+    pub fn explain_answer(&self, explained: &Explanation, nodes: u64) -> AnswerExplanation {
+        let mut shares = Vec::new();
+        let mut reasons = Vec::new();
+        let mut charges_nothing = explained.rule.is_some();
+
+        for (limit, explanation) in self.iter().zip(&explained.limits) {
+            match &explanation.part {
+                Applicability::Charged(charge) if keeps_counter(&charge.quota) => {
+                    reasons.extend(limit.needs_log(charge, explanation.overridden, nodes));
+                    if let Some(share) = limit.share {
+                        let units = limit.capacity.quota_context.measure.write(share.units);
+                        shares.push(format!("{units} of `{}`", limit.qualified_name()));
+                    }
+                }
+                Applicability::Lacks(_) | Applicability::TooCostly => charges_nothing = true,
+                _ => {}
+            }
+        }
+
+        let (from, why) = if charges_nothing || (shares.is_empty() && reasons.is_empty()) {
+            (None, "`answer` makes no difference, because no counter is charged".to_owned())
+        } else if reasons.is_empty() {
+            let why = format!(
+                "from memory, while each counter is far from its limit and the check has no request \
+                 id; a node's share is {}",
+                shares.join(", ")
+            );
+            (Some(AnswerFrom::Memory), why)
+        } else {
+            (Some(AnswerFrom::Log), format!("through the log, because {}", reasons.join("; ")))
+        };
+        AnswerExplanation { from, why }
+    }
+}
+
+impl KeyScheme {
+    /// Writes the attributes of the caller that its key has. `false` if it has none, or the request
+    /// lacks one.
+    fn write_customer(&self, facts: &Facts<'_>, name: &mut Vec<u8>) -> bool {
+        name.clear();
+        for (part, attribute) in self.parts.iter().zip(&self.names) {
+            let (KeyPart::Slot(slot) | KeyPart::Ip(slot) | KeyPart::Address { slot, .. }) = part
+            else {
+                continue;
+            };
+            let Some(value) = facts.value(*slot) else { return false };
+            let attribute = attribute_in(attribute);
+
+            match part {
+                KeyPart::Address { bits, .. }
+                    if (bits.v4 < IPV4_BITS || value.contains(&b':'))
+                        && let Some(address) = address::parse(value) =>
+                {
+                    append(name, 0, attribute, address::network_text(address, *bits).as_bytes());
+                }
+                _ => append(name, 0, attribute, part.spelled(value, &mut [0; TEXT_BYTES])),
+            }
+        }
+        !name.is_empty()
+    }
+}
+
+impl ResolveError {
+    /// The error in words. `handle` must be the one that returned it.
+    pub fn describe<'a>(&'a self, handle: &'a Handle) -> impl fmt::Display + 'a {
+        Described { error: self, handle }
+    }
+
+    /// The attribute that the request lacks, if that is the problem.
+    pub fn missing<'h>(&self, handle: &'h Handle) -> Option<&'h str> {
+        match *self {
+            Self::BadAttribute { slot, found: ValueProblem::Missing, .. } => {
+                handle.slots.get(usize::from(slot)).map(|slot| &*slot.name)
+            }
+            _ => None,
+        }
+    }
+}
+
+struct Described<'a> {
+    error: &'a ResolveError,
+    handle: &'a Handle,
+}
+
+impl fmt::Display for Described<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let limit_name = |index: u16| {
+            self.handle.limits.get(usize::from(index)).map_or("?", |limit| &*limit.name)
+        };
+        match *self.error {
+            ResolveError::BadAttribute { limit, slot, found } => {
+                f.write_str(&self.handle.describe_problem(slot, found))?;
+                match limit {
+                    Some(limit) => write!(f, "; limit `{}` needs it", limit_name(limit)),
+                    None if matches!(found, ValueProblem::Invalid | ValueProblem::Ambiguous) => {
+                        write!(f, "; a rule needs it")
+                    }
+                    None => write!(f, "; routing needs it"),
+                }
+            }
+            ResolveError::CostTooLarge { limit, found } => write!(
+                f,
+                "an amount of {found} costs more than {UNITS_MAX} units of limit `{}`",
+                limit_name(limit)
+            ),
+            ResolveError::TooManyLimits { found } => {
+                write!(f, "at most {CHARGES_MAX} limits may apply to a request, but {found} do")
+            }
+            ResolveError::UnknownPayer { limit } => write!(
+                f,
+                "`{}` may have paid in place of another limit; name the limit to adjust",
+                limit_name(limit)
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    use crate::testing::{EXAMPLES, compile};
+
+    /// An explanation has the charges that resolving gives.
+    #[test]
+    fn an_explanation_agrees_with_resolving() {
+        const PATHS: [(&str, &str, &str); 8] = [
+            ("media", "POST", "/v1/images/7/cancel"),
+            ("media", "POST", "/v1/files"),
+            ("chat", "GET", "/mave/chat"),
+            ("generate", "POST", "/aud2video"),
+            ("vault", "POST", "/upload/stream-batch"),
+            ("studio", "POST", "/auth/login"),
+            ("llm", "POST", "/v1/responses"),
+            ("github", "GET", "/search/code"),
+        ];
+        const VALUES: [&str; 9] =
+            ["", "free", "pro", "premium", "enterprise", "session", "192.0.2.1", "token", "x"];
+        let policy = compile(&EXAMPLES);
+        let value = prop::option::of(prop::sample::select(&VALUES[..]));
+        proptest!(|(values in prop::collection::vec(value, 24))| {
+            for (api, method, path) in PATHS {
+                let handle = policy.handle_of(api, None).unwrap();
+                let mut found: Vec<Option<&[u8]>> =
+                    values.iter().map(|value| value.map(str::as_bytes)).collect();
+                (found[0], found[1]) = (Some(method.as_bytes()), Some(path.as_bytes()));
+                found.truncate(handle.slots().len());
+                let request = Request { values: &found, costs: &[] };
+                let context = Context::default();
+                let scratch = &mut Scratch::default();
+                let explained = handle.explain(&request, &context, scratch).unwrap();
+                let (mut charges, mut limits) = (Vec::new(), Vec::new());
+                let resolved =
+                    handle.resolve(&request, &context, scratch, &mut charges, &mut limits);
+                let charged: Vec<(u16, Charge)> = explained.limits.iter().filter_map(|limit| {
+                    let Applicability::Charged(charge) = limit.part else { return None };
+                    Some((limit.limit, charge))
+                }).collect();
+                let lacks = |limit: &LimitExplanation| {
+                    matches!(limit.part, Applicability::Lacks(_) | Applicability::TooCostly)
+                };
+                match resolved {
+                    Ok(resolved) if resolved.rule.is_some() => {
+                        prop_assert_eq!(resolved.rule, explained.rule);
+                    }
+                    Ok(_) => {
+                        let resolved: Vec<_> = limits.into_iter().zip(charges).collect();
+                        prop_assert_eq!(format!("{charged:?}"), format!("{resolved:?}"));
+                    }
+                    Err(_) => prop_assert!(explained.limits.iter().any(lacks)),
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,741 @@
+//! Finds the counters of one customer, so that an operator can see what was used.
+//!
+//! The table knows keys only as hashes, so the keys are built from what the caller knows. Routes
+//! and classes in a key are no problem: the policy lists them, and there is one row for each. Where
+//! the key contains the method, the path or a segment of it, the caller must name them.
+//!
+//! It also makes the [`Subject`] of a counter, and finds the counters of known subjects again.
+
+mod unknown;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tollkeeper_engine::charge::Charge;
+use tollkeeper_engine::key::{Key, ValuesHash};
+use tollkeeper_engine::quota::{Kind, Quota};
+use tollkeeper_engine::totals::SeriesId;
+
+use crate::maxima::OVERRIDE_COUNTERS_MAX;
+use crate::path::normalize;
+use crate::runtime::attributes::address::TEXT_BYTES;
+use crate::runtime::attributes::request::{BadSlot, Facts, METHOD_SLOT, PATH_SLOT, Request};
+use crate::runtime::collections::bit_set::{BitSet, has_bit, set_bit_if_in_range};
+use crate::runtime::collections::bytes::lossy_text;
+use crate::runtime::handle::Handle;
+use crate::runtime::handle::routing::Routing;
+use crate::runtime::handle::slots::{SlotUse, Slots};
+use crate::runtime::limit::Limit;
+use crate::runtime::limit::charge::{ChargeError, Context, RequestCache};
+use crate::runtime::limit::entries::Entries;
+use crate::runtime::limit::key::{KeyPart, write_endpoint};
+use crate::runtime::limit::key_scheme::KeyScheme;
+use crate::runtime::limit::overrides::Override;
+use crate::runtime::limit::scratch::Scratch;
+use crate::runtime::matching::router::RouteSetId;
+use crate::runtime::matching::scope::Scope;
+use crate::runtime::resolving::partly_known::{PartlyKnown, Truth, Unknown};
+use crate::text::words::Mode;
+
+use super::subject::Subject;
+
+pub use unknown::UnknownCounter;
+
+/// Stands for the route in the key of a request that matches none of a limit's routes.
+const NO_ROUTE: &str = "*";
+
+/// Why a limit has no counter for the route that the caller named.
+const OTHER_ROUTES: &str = "is for other methods and paths";
+
+/// One counter of a customer, or a limit whose counter could not be found.
+#[derive(Clone, Debug)]
+pub struct CounterUsage {
+    /// Index in [`Handle::limits`].
+    pub limit: u16,
+    /// What tells this counter from the customer's others in the same limit: a route such as `POST
+    /// /orders`, a class, or an entry of a table. `None` if the limit has only one.
+    pub place: Option<String>,
+    /// The names in `per`, each with its value, or `?` if that is unknown.
+    pub key: Vec<(String, String)>,
+    /// The charge that finds the counter, with a cost of 0. Otherwise why there is none.
+    pub charge: Result<Charge, UnknownCounter>,
+    /// The override for this key.
+    pub overridden: Option<Override>,
+    /// Whether its quota is the word `block`, so that no fallback pays.
+    pub is_blocked: bool,
+}
+
+/// The counters of one customer.
+#[derive(Clone, Debug)]
+pub struct Usage {
+    /// Name of the customer's tier, if one was found.
+    pub tier: Option<String>,
+    /// The account, if the API maps identities to accounts.
+    pub account: Option<String>,
+    /// Ordered by limit. A limit whose counter could not be found has one entry, too.
+    pub uses: Vec<CounterUsage>,
+}
+
+/// What the caller says about the route of the requests.
+struct GivenRoute<'a> {
+    /// Empty if unknown.
+    method: &'a [u8],
+    /// In normal form. Empty if unknown.
+    path: &'a [u8],
+    /// Empty if method or path are unknown.
+    endpoint: Vec<u8>,
+    /// The route sets that such requests can be in. There are several entries if the method is
+    /// unknown and makes a difference.
+    matched: Vec<Vec<u64>>,
+}
+
+impl Handle {
+    /// Finds the counters of the customer with these attributes. It is called on an API's own
+    /// handle. The request may lack both method and path.
+    pub fn usage(
+        &self,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Usage {
+        self.slots
+            .with_attributes(request, |request| self.usage_by_values(request, context, scratch))
+    }
+
+    /// Like [`Handle::usage`], but for all routes, and without counters that several customers use.
+    /// The method and the path are ignored, but attributes are still read from the query.
+    pub fn own_usage(&self, request: &Request<'_>, context: &Context<'_>) -> Vec<CounterUsage> {
+        let usage = self.slots.with_attributes(request, |request| {
+            let mut values = request.values.to_vec();
+            for (value, slot) in values.iter_mut().zip(&self.slots) {
+                if slot.slot_use == SlotUse::Route {
+                    *value = None;
+                }
+            }
+            let request = Request { values: &values, costs: &[] };
+            self.usage_by_values(&request, context, &mut Scratch::default())
+        });
+
+        let mut counters = usage.uses;
+        counters.retain(|counter| {
+            let keys = &self.limits[usize::from(counter.limit)].keys;
+            counter.charge.is_ok() && keys.names_customer(counter)
+        });
+        counters
+    }
+
+    fn usage_by_values(
+        &self,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Usage {
+        let costs = vec![0; self.meters.len()];
+        let request = Request { values: request.values, costs: &costs };
+        let customer = self.subject_facts(&request, context);
+        let mut path = Vec::new();
+        let given_route = self.routing.given_route(&request, &mut path);
+
+        let mut uses: Vec<CounterUsage> = Vec::new();
+        for (index, limit) in self.limits.iter().enumerate() {
+            let first = uses.len();
+            for values in limit.keys.for_each_entry(request.values) {
+                let facts = Facts { request: Request { values: &values, ..request }, ..customer };
+                let mut more =
+                    self.counters_of(index, limit, &facts, &given_route, context, scratch);
+                if values != request.values {
+                    for counter in &mut more {
+                        limit.keys.name_entries(counter);
+                    }
+                    // An entry that only another tier's table has leads to one of the customer's
+                    // own counters, which must not be listed twice.
+                    more.retain(|new| uses[first..].iter().all(|old| old.key != new.key));
+                }
+                uses.extend(more);
+                if uses.len() >= OVERRIDE_COUNTERS_MAX {
+                    break;
+                }
+            }
+            uses.truncate(OVERRIDE_COUNTERS_MAX);
+        }
+
+        Usage {
+            tier: customer.tier_name.map(lossy_text),
+            account: customer.account.map(lossy_text),
+            uses,
+        }
+    }
+
+    /// The counters of one limit.
+    ///
+    /// If the key contains the method, the path or a segment, the caller must have named them.
+    /// Otherwise there is one counter for each class or route in the key. Its quota may still
+    /// depend on method and path.
+    fn counters_of(
+        &self,
+        index: usize,
+        limit: &Limit,
+        customer: &Facts<'_>,
+        given_route: &GivenRoute<'_>,
+        context: &Context<'_>,
+        scratch: &mut Scratch,
+    ) -> Vec<CounterUsage> {
+        if let Some(BadSlot { slot, found }) = self.unclear_for(limit, customer)
+            && limit.mode_for(customer, context) != Mode::Off
+        {
+            let unknown = UnknownCounter::because(self.describe_problem(slot, found));
+            return vec![limit.keys.unknown_counter(index, None, customer, unknown)];
+        }
+
+        // The length of a bit set that has one bit for each route set.
+        let set_words = self.routing.router.as_ref().map_or(0, |router| router.words());
+        if !limit.scope.may_apply_to(self, customer, set_words) {
+            return Vec::new();
+        }
+
+        // Requests with the method and path that the caller named.
+        let GivenRoute { method, path, endpoint, matched } = given_route;
+        let on_given_route =
+            matched.iter().map(|matched| Facts { matched, method, path, endpoint, ..*customer });
+        let on_given_route: Vec<Facts<'_>> =
+            on_given_route.filter(|facts| limit.scope.includes(facts)).collect();
+
+        let mut search = CounterSearch {
+            handle: self,
+            index,
+            limit,
+            customer,
+            given_route,
+            context,
+            scratch,
+            uses: Vec::new(),
+            has_other_routes: false,
+        };
+        if limit.keys.parts.iter().any(KeyPart::reads_path) {
+            let missing_of_route = limit.keys.missing_of_route(given_route);
+            if !missing_of_route.is_empty() {
+                let unknown = self.slots.missing_route(limit, customer, missing_of_route);
+                let known = Facts { method: given_route.method, ..*customer };
+                return vec![limit.keys.unknown_counter(index, None, &known, unknown)];
+            }
+            if given_route.path.is_empty() {
+                search.add_by_method(set_words);
+            } else {
+                for facts in &on_given_route {
+                    search.add(facts, limit.keys.place_of(facts.matched));
+                }
+                search.has_other_routes = on_given_route.is_empty();
+            }
+        } else {
+            search.add_by_route_set(&on_given_route, set_words);
+        }
+
+        let mut uses = search.uses;
+        if search.has_other_routes && uses.is_empty() {
+            uses.push(limit.keys.unknown_counter(
+                index,
+                None,
+                customer,
+                UnknownCounter::because(OTHER_ROUTES),
+            ));
+        }
+        uses
+    }
+
+    /// The owner of a counter that a request has charged.
+    pub fn subject(
+        &self,
+        charge: &Charge,
+        request: &Request<'_>,
+        context: &Context<'_>,
+    ) -> Subject {
+        let mut subject = Subject { limit: charge.limit.0, ..Subject::default() };
+        let Some(limit) = self.limit(charge.limit) else { return subject };
+
+        let facts = self.subject_facts(request, context);
+        subject.tier = facts.tier;
+        subject.hash = limit.keys.subject_words(charge.key);
+
+        let needs_more =
+            !limit.capacity.quotas.depends_only_on_tier() || limit.capacity.calendar.is_some();
+        if needs_more {
+            // An override may end before anybody looks, so its quota is not kept.
+            let overridden = context
+                .overrides
+                .and_then(|all| limit.find_override(all, charge.key, &facts, context.now));
+            let is_overridden = overridden.is_some_and(|found| found.quota.is_some());
+            subject.quota = (!is_overridden).then(|| charge.quota.words());
+        }
+
+        let mut at = 0;
+        for part in &limit.keys.parts {
+            let slot = part.slot().filter(|slot| self.slots.logged.contains(slot));
+            let value = match part.entries() {
+                Some(entries) if self.slots.shows_entry(limit, entries) => entries.of(&facts),
+                _ => slot.and_then(|slot| facts.value(slot)).unwrap_or_default(),
+            };
+            let mut text = [0; TEXT_BYTES];
+            at = subject.put_value(at, part.spelled(value, &mut text));
+        }
+        subject
+    }
+
+    /// The hashes of the subject with these attributes: one for each `per` that needs no other
+    /// attributes.
+    pub fn hashes_of(&self, request: &Request<'_>, context: &Context<'_>) -> BTreeSet<u64> {
+        self.slots.with_attributes(request, |request| self.hashes_by_values(request, context))
+    }
+
+    /// The keys that the subject with these attributes can have at each limit with totals.
+    ///
+    /// A key is also the subject's if it has all attributes of one of `names`. If those are only
+    /// a part of a limit's `per`, they fit any number of keys, and the limit is left out.
+    pub fn keys_of(
+        &self,
+        request: &Request<'_>,
+        context: &Context<'_>,
+        names: &[Vec<(String, String)>],
+    ) -> BTreeMap<SeriesId, Vec<Key>> {
+        self.slots.with_attributes(request, |request| {
+            let facts = self.subject_facts(request, context);
+            let hash_at =
+                |limit: &Limit| Some(limit.keys.space.hash_in(limit.keys.key_for(&facts)?).words());
+            let hashes: BTreeSet<_> = self.limits.iter().filter_map(hash_at).collect();
+
+            let mut keys = BTreeMap::new();
+            for limit in self.limits.iter().filter(|limit| limit.retention.keep.is_some()) {
+                if limit.keys.are_determined_by(names, &facts) {
+                    let own = hashes
+                        .iter()
+                        .map(|hash| limit.keys.space.key(ValuesHash::from_words(*hash)));
+                    keys.insert(limit.series(), own.collect());
+                }
+            }
+            keys
+        })
+    }
+
+    fn hashes_by_values(&self, request: &Request<'_>, context: &Context<'_>) -> BTreeSet<u64> {
+        let facts = self.subject_facts(request, context);
+
+        let mut hashes = BTreeSet::new();
+        for limit in self.limits.iter().filter(|limit| limit.keys.needs_only_attributes(&facts)) {
+            for values in limit.keys.for_each_entry(request.values) {
+                let facts = Facts { request: Request { values: &values, ..*request }, ..facts };
+                hashes.extend(limit.keys.key_for(&facts).map(|key| limit.keys.subject_hash(key)));
+            }
+        }
+        hashes
+    }
+
+    /// The tier with which this API has seen a subject.
+    pub fn tier_in(&self, seen: &[Subject]) -> Option<&str> {
+        let mut own = seen.iter().filter(|subject| self.limit(subject.limit()).is_some());
+        own.find_map(|subject| self.tiers().nth(subject.tier?.into()))
+    }
+
+    /// The values of a request, as far as the lists of offenders know them.
+    pub fn values_in<'a>(&'a self, seen: &'a [Subject]) -> Vec<Option<&'a [u8]>> {
+        let tier = self.tier_in(seen);
+        let seen = seen.iter().filter_map(|subject| Some((subject, self.limit(subject.limit())?)));
+        let attributes = seen.flat_map(|(subject, limit)| subject.attributes(limit));
+        let mut values = vec![None; self.slots.len()];
+        for (name, value) in attributes.chain(tier.map(|tier| ("tier", tier))) {
+            if let Some(slot) = self.slot(name) {
+                values[slot] = Some(value.as_bytes());
+            }
+        }
+        values
+    }
+
+    /// Like [`Handle::usage`], for a subject that is known by its hash. `seen` has one entry for
+    /// each limit that lists the subject as an offender.
+    pub fn usage_of(&self, seen: &[Subject], context: &Context<'_>) -> Usage {
+        let values = self.values_in(seen);
+        let seen =
+            || seen.iter().filter_map(|subject| Some((subject, self.limit(subject.limit())?)));
+
+        let request = Request { values: &values, costs: &[] };
+        let mut usage = self.usage(&request, context, &mut Scratch::default());
+        let facts = self.subject_facts(&request, context);
+
+        for (index, limit) in (0..).zip(&self.limits) {
+            let own = seen().find(|(_, other)| other.id == limit.id);
+            let alike =
+                own.or_else(|| seen().find(|(_, other)| other.keys.names == limit.keys.names));
+            let Some((subject, _)) = alike.filter(|_| limit.kind() != Kind::Cap) else { continue };
+
+            let key = subject.key(limit);
+            let overridden = context.overrides.and_then(|all| all.find(limit.id, key, context.now));
+            let charge = match overridden.and_then(|found| found.mode).unwrap_or(limit.mode) {
+                Mode::Off => Err(UnknownCounter::because("off")),
+                _ => limit.charge_of(subject, &facts, context),
+            };
+
+            let key = subject.named_key(limit);
+            let is_blocked = overridden.is_some_and(|found| found.blocks);
+            usage.uses.retain(|found| found.limit != index);
+            usage.uses.push(CounterUsage {
+                limit: index,
+                place: None,
+                key,
+                charge,
+                overridden,
+                is_blocked,
+            });
+        }
+
+        usage.uses.sort_by_key(|found| found.limit);
+        usage
+    }
+}
+
+/// Collects the counters that one customer has in one limit.
+struct CounterSearch<'a> {
+    handle: &'a Handle,
+    /// The index of `limit` in [`Handle::limits`].
+    index: usize,
+    limit: &'a Limit,
+    customer: &'a Facts<'a>,
+    given_route: &'a GivenRoute<'a>,
+    context: &'a Context<'a>,
+    scratch: &'a mut Scratch,
+    uses: Vec<CounterUsage>,
+    /// Whether counters were left out because they are not for the route that the caller named.
+    has_other_routes: bool,
+}
+
+impl CounterSearch<'_> {
+    /// Adds the counter of a request with these facts, unless it is listed already.
+    fn add(&mut self, facts: &Facts<'_>, place: Option<String>) {
+        let Self { handle, index, limit, customer, context, .. } = *self;
+        let mut cache = RequestCache::new(&mut self.scratch.calendars);
+        let charge = match limit.charge(facts, context, &mut cache) {
+            Ok(Some(charge)) => Ok(charge),
+            Ok(None) if limit.mode_for(facts, context) == Mode::Off => {
+                Err(UnknownCounter::because("off"))
+            }
+            Ok(None) => return,
+            Err(ChargeError::Value(BadSlot { slot, found })) => Err(UnknownCounter {
+                why: handle.describe_problem(slot, found),
+                needs: handle.slots.missing_attributes(limit, facts, slot, found),
+            }),
+            Err(ChargeError::Cost(_)) => Err(UnknownCounter::because("the cost is too high")),
+        };
+
+        let key = limit.keys.named_values(facts);
+        match self.uses.iter_mut().find(|known| known.place == place && known.key == key) {
+            // The method is unknown, and the quota depends on it.
+            Some(known) if quota_of(&known.charge) != quota_of(&charge) => {
+                known.charge = Err(handle.slots.missing_route(limit, customer, vec!["method"]));
+            }
+            Some(_) => {}
+            None => {
+                let overridden = limit.overridden(facts, context);
+                let is_blocked =
+                    charge.as_ref().is_ok_and(|charge| limit.is_blocked(charge, facts, context));
+                self.uses.push(CounterUsage {
+                    limit: index as u16,
+                    place,
+                    key,
+                    charge,
+                    overridden,
+                    is_blocked,
+                });
+            }
+        }
+    }
+
+    /// Adds the counters of a limit whose key has the method, but not the path.
+    fn add_by_method(&mut self, set_words: usize) {
+        let Self { handle, index, limit, customer, given_route, .. } = *self;
+        for Place { sets, name: place } in limit.keys.places(set_words) {
+            let method = given_route.method;
+            let facts = Facts { matched: &sets, method, ..*customer };
+            if limit.has_one_quota(place.as_deref(), &facts) {
+                self.add(&facts, place);
+            } else {
+                let unknown = handle.slots.missing_route(limit, customer, vec!["path"]);
+                self.uses.push(limit.keys.unknown_counter(index, place, &facts, unknown));
+            }
+        }
+    }
+
+    /// Adds the counters of a limit whose key has neither method nor path. `on_given_route` has the
+    /// requests with the route that the caller named.
+    fn add_by_route_set(&mut self, on_given_route: &[Facts<'_>], set_words: usize) {
+        let Self { handle, index, limit, customer, given_route, .. } = *self;
+        for Place { sets, name: place } in limit.keys.places(set_words) {
+            let facts = Facts { matched: &sets, ..*customer };
+            let in_scope =
+                on_given_route.iter().filter(|facts| limit.keys.place_of(facts.matched) == place);
+            let before = self.uses.len();
+            for facts in in_scope {
+                self.add(facts, place.clone());
+            }
+            if self.uses.len() > before {
+                continue;
+            }
+
+            if place.as_deref() == Some(NO_ROUTE) && !limit.scope.may_apply(handle, &facts) {
+                continue;
+            }
+
+            if limit.has_one_quota(place.as_deref(), &facts) {
+                self.add(&facts, place);
+            } else if given_route.path.is_empty() {
+                let missing_of_route = if given_route.method.is_empty() {
+                    vec!["method", "path"]
+                } else {
+                    vec!["path"]
+                };
+                let unknown = handle.slots.missing_route(limit, customer, missing_of_route);
+                self.uses.push(limit.keys.unknown_counter(index, place, &facts, unknown));
+            } else {
+                self.has_other_routes = true;
+            }
+        }
+    }
+}
+
+impl KeyScheme {
+    /// Whether a counter is one customer's. Everybody who sends an empty value has the same one.
+    fn names_customer(&self, counter: &CounterUsage) -> bool {
+        let mut parts =
+            self.customer_parts.iter().filter_map(|position| counter.key.get(*position));
+        parts.any(|(_, value)| !value.is_empty())
+    }
+
+    /// Adds to the place of a counter the entries of tables that tell it from others.
+    fn name_entries(&self, counter: &mut CounterUsage) {
+        let parts =
+            self.parts.iter().zip(&counter.key).filter(|(part, _)| part.entries().is_some());
+        let names = parts.map(|(_, (_, name))| name.clone());
+        let place: Vec<String> = counter.place.take().into_iter().chain(names).collect();
+        counter.place = Some(place.join(" "));
+    }
+
+    /// The classes or routes that tell the limit's counters apart, with their names.
+    fn named_sets(&self) -> &[(RouteSetId, Box<[u8]>)] {
+        let sets = self.parts.iter().find_map(|part| match part {
+            KeyPart::Set(sets) => Some(&**sets),
+            _ => None,
+        });
+        sets.unwrap_or_default()
+    }
+
+    /// The parts of the route that the key needs and the caller has not named.
+    fn missing_of_route(&self, given_route: &GivenRoute<'_>) -> Vec<&'static str> {
+        let needs_method =
+            self.parts.iter().any(|part| matches!(part, KeyPart::Method | KeyPart::Endpoint));
+        let needs_path = self
+            .parts
+            .iter()
+            .any(|part| matches!(part, KeyPart::Path | KeyPart::Endpoint | KeyPart::Segment(_)));
+
+        let mut unknown = Vec::new();
+        if needs_method && given_route.method.is_empty() {
+            unknown.push("method");
+        }
+        if needs_path && given_route.path.is_empty() {
+            unknown.push("path");
+        }
+        unknown
+    }
+
+    /// The classes or routes that tell the counters apart, each as bits of one route set, and one
+    /// entry for requests in none of them. If nothing tells counters apart, there is one entry
+    /// without a name.
+    fn places(&self, set_words: usize) -> Vec<Place> {
+        let mut all = Vec::new();
+        for (set, name) in self.named_sets() {
+            let mut sets = vec![0; set_words];
+            set_bit_if_in_range(*set, &mut sets);
+            all.push(Place { sets, name: Some(lossy_text(name)) });
+        }
+
+        let place = (!all.is_empty()).then(|| NO_ROUTE.to_owned());
+        all.push(Place { sets: vec![0; set_words], name: place });
+        all
+    }
+
+    /// The name of the [`Place`] that counts a request in these route sets.
+    fn place_of(&self, matched: &[u64]) -> Option<String> {
+        let sets = self.named_sets();
+        let first = sets.iter().find(|(set, _)| has_bit(*set, matched));
+        let place = first.map_or(NO_ROUTE.to_owned(), |(_, name)| lossy_text(name));
+        Some(place).filter(|_| !sets.is_empty())
+    }
+
+    /// An entry for a limit whose counter could not be found.
+    fn unknown_counter(
+        &self,
+        index: usize,
+        place: Option<String>,
+        facts: &Facts<'_>,
+        unknown: UnknownCounter,
+    ) -> CounterUsage {
+        let parts = self.parts.iter().zip(&self.names);
+        let shown = parts.map(|(part, name)| {
+            let is_known = match part {
+                KeyPart::Slot(_)
+                | KeyPart::Ip(_)
+                | KeyPart::Address { .. }
+                | KeyPart::Tier { .. } => true,
+                KeyPart::Entry(entries) => entries.names.sets().next().is_none(),
+                KeyPart::Set(_) => place.is_some(),
+                KeyPart::Method => !facts.method.is_empty(),
+                KeyPart::Path | KeyPart::Segment(_) => !facts.path.is_empty(),
+                KeyPart::Endpoint => !facts.endpoint.is_empty(),
+            };
+            let value = part.value(facts).ok().filter(|_| is_known).map(lossy_text);
+            (name.to_string(), value.unwrap_or_else(|| "?".to_owned()))
+        });
+
+        let key = shown.collect();
+        CounterUsage {
+            is_blocked: false,
+            limit: index as u16,
+            place,
+            key,
+            charge: Err(unknown),
+            overridden: None,
+        }
+    }
+}
+
+/// A class or route that has a counter of its own.
+struct Place {
+    /// Its route set, as bits.
+    sets: Vec<u64>,
+    /// See [`CounterUsage::place`].
+    name: Option<String>,
+}
+
+fn quota_of(charge: &Result<Charge, UnknownCounter>) -> Option<Quota> {
+    charge.as_ref().ok().map(|charge| charge.quota)
+}
+
+impl Limit {
+    /// Whether the quota is the same for all requests of one class or route, whichever other route
+    /// sets they are in.
+    fn has_one_quota(&self, place: Option<&str>, facts: &Facts<'_>) -> bool {
+        let named = self.keys.named_sets();
+        // The first set that a request is in names its counter, so it is in none of the earlier
+        // ones.
+        let own_name = place.map(str::as_bytes);
+        let earlier = named.iter().take_while(|(_, name)| Some(&**name) != own_name);
+        let earlier = BitSet::new(earlier.map(|(set, _)| *set));
+        let may_be_in = |set| !earlier.has(set);
+
+        self.capacity.quotas.are_same_for(facts, may_be_in)
+            && self.keys.entries().all(|entries| entries.names.are_same_for(facts, may_be_in))
+    }
+}
+
+impl Scope {
+    /// Whether the limit is for some path in these route sets, with some values of unnamed
+    /// attributes.
+    fn may_apply(&self, handle: &Handle, facts: &Facts<'_>) -> bool {
+        let Some(on) = &self.on else { return true };
+        if on.matches(facts) || on.reads_path() || on.reads_limits() {
+            return true;
+        }
+
+        let lacks_attribute = on.attributes().any(|slot| facts.value(slot).is_none());
+        let known = PartlyKnown { handle, facts, unknown: Unknown::Unnamed };
+        lacks_attribute && known.matches(on) != Truth::No
+    }
+
+    /// Whether the limit is for any request of the customer at all.
+    fn may_apply_to(&self, handle: &Handle, facts: &Facts<'_>, set_words: usize) -> bool {
+        let all = vec![u64::MAX; set_words];
+        let none = vec![0; set_words];
+        let anywhere = Facts { matched: &all, ..*facts };
+        let nowhere = Facts { matched: &none, ..*facts };
+
+        // The operator may not have named an attribute that the customer's requests have.
+        let is_named = |slot| facts.value(slot).is_some();
+        let known = PartlyKnown { handle, facts: &nowhere, unknown: Unknown::Unnamed };
+        let is_excepted = self.except.matches(&nowhere)
+            && (self.except.attributes().all(is_named)
+                || known.matches(&self.except) == Truth::Yes);
+        self.may_apply(handle, &anywhere) && !is_excepted
+    }
+}
+
+impl Routing {
+    /// Finds the route sets, as far as method and path are known.
+    fn given_route<'a>(&self, request: &Request<'a>, scratch: &'a mut Vec<u8>) -> GivenRoute<'a> {
+        let method = self.normal_method(request.value(METHOD_SLOT).unwrap_or_default());
+        let path = match request.value(PATH_SLOT) {
+            Some(path) => normalize(path, scratch),
+            None => &[],
+        };
+
+        let matched = match &self.router {
+            Some(router) if !path.is_empty() => router.matches_of(method, path),
+            _ => Vec::new(),
+        };
+
+        let mut endpoint = Vec::new();
+        if !method.is_empty() && !path.is_empty() {
+            write_endpoint(method, path, self.endpoint_case, &mut endpoint);
+        }
+        GivenRoute { method, path, endpoint, matched }
+    }
+}
+
+impl Limit {
+    /// The charge that finds the counter of a subject. It costs nothing.
+    fn charge_of(
+        &self,
+        subject: &Subject,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+    ) -> Result<Charge, UnknownCounter> {
+        let mut calendars = Default::default();
+        let mut cache = RequestCache::new(&mut calendars);
+        cache.values_hash = Some((self.keys.group, self.keys.values_hash(subject.hash)));
+        if self.capacity.quotas.depends_only_on_tier()
+            && let Ok(Some(charge)) = self.charge(facts, context, &mut cache)
+        {
+            return Ok(Charge { cost: 0, ..charge });
+        }
+
+        // The subject may come from another node, so its quota is checked.
+        let quota = subject.quota.and_then(|(code, words)| Quota::from_words(code, words));
+        let seen = quota.filter(|quota| subject.limit() == self.id && quota.kind() == self.kind());
+        let key = subject.key(self);
+        let overridden =
+            context.overrides.and_then(|all| all.find(self.id, key, context.now)?.quota);
+        let unknown = || UnknownCounter::because("its quota depends on more than this key");
+        let mut quota = overridden.or(seen).ok_or_else(unknown)?;
+
+        if let Quota::Calendar(quota) | Quota::Prepaid(quota) = &mut quota
+            && let Some(calendar) = &self.capacity.calendar
+        {
+            match (calendar.at(facts, context.calendar, cache.calendars), seen) {
+                (Ok(window), _) => quota.move_to(window),
+                (_, Some(Quota::Calendar(seen) | Quota::Prepaid(seen))) => {
+                    quota.move_to(seen.boundaries())
+                }
+                _ => return Err(unknown()),
+            }
+        }
+        Ok(Charge::new(key, quota, 0, self.id))
+    }
+}
+
+impl Slots {
+    /// Whether a subject has the name of its entry. That is no secret, but alone it would make all
+    /// customers look alike. And a subject does not know its route.
+    fn shows_entry(&self, limit: &Limit, entries: &Entries) -> bool {
+        let mut slots = limit.keys.parts.iter().filter_map(KeyPart::slot);
+        let tells_customer =
+            self.logged.contains(&entries.slot) || slots.all(|slot| self.logged.contains(&slot));
+        tells_customer && entries.names.sets().next().is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests;

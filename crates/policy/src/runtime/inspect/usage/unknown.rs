@@ -1,0 +1,76 @@
+//! Tells an operator what to add so that a counter can be found, as in "depends on path: add
+//! path=…".
+
+use crate::runtime::attributes::request::{Facts, ValueProblem};
+use crate::runtime::handle::slots::Slots;
+use crate::runtime::limit::Limit;
+use crate::runtime::limit::key::KeyPart;
+
+/// Why a counter could not be found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnknownCounter {
+    /// The reason, as a text for people.
+    pub why: String,
+    /// What the caller must add to find it: attributes, `method`, `path`.
+    pub needs: Vec<String>,
+}
+
+impl UnknownCounter {
+    pub(crate) fn because(why: impl Into<String>) -> Self {
+        Self { why: why.into(), needs: Vec::new() }
+    }
+}
+
+impl Slots {
+    /// Says that a counter depends on these parts of the route, and lists them with all missing
+    /// attributes.
+    pub(super) fn missing_route(
+        &self,
+        limit: &Limit,
+        customer: &Facts<'_>,
+        missing_of_route: Vec<&'static str>,
+    ) -> UnknownCounter {
+        let mut needs: Vec<String> =
+            missing_of_route.iter().map(|name| (*name).to_owned()).collect();
+        needs.extend(
+            limit.keys.parts.iter().filter_map(|part| self.missing_attribute(part, customer)),
+        );
+        let values: Vec<String> = needs.iter().map(|name| format!("{name}=…")).collect();
+        let why =
+            format!("depends on {}: add {}", missing_of_route.join(" and "), values.join(" "));
+        UnknownCounter { why, needs }
+    }
+
+    /// The attribute that a part of a key needs, if the request lacks it.
+    fn missing_attribute(&self, part: &KeyPart, facts: &Facts<'_>) -> Option<String> {
+        let slot = part.slot()?;
+        let is_there = match part {
+            KeyPart::Tier { .. } => facts.tier_name.is_some() || facts.names_tier,
+            _ => facts.value(slot).is_some(),
+        };
+        let name = self.get(usize::from(slot)).map(|slot| slot.name.to_string());
+        name.filter(|_| !is_there)
+    }
+
+    /// All attributes that a limit needs and the request lacks.
+    pub(super) fn missing_attributes(
+        &self,
+        limit: &Limit,
+        facts: &Facts<'_>,
+        slot: u16,
+        found: ValueProblem,
+    ) -> Vec<String> {
+        if found != ValueProblem::Missing {
+            return Vec::new();
+        }
+
+        let parts = limit.keys.parts.iter().filter_map(|part| self.missing_attribute(part, facts));
+        let mut needs: Vec<String> = parts.collect();
+        if let Some(slot) = self.get(usize::from(slot))
+            && !needs.contains(&slot.name.to_string())
+        {
+            needs.push(slot.name.to_string());
+        }
+        needs
+    }
+}

@@ -1,0 +1,293 @@
+//! The parts of a limit's key: attributes, and what is known of the request's route.
+
+use core::cmp::Reverse;
+use std::sync::Arc;
+
+use tollkeeper_engine::key::{LimitSpace, ValuesHash};
+
+use crate::maxima::{KEY_ATTRIBUTES_MAX, KEY_VALUE_BYTES_MAX};
+use crate::runtime::attributes::address::{self, KEY_BYTES, KeyBits, TEXT_BYTES, UNKNOWN_ADDRESS};
+use crate::runtime::attributes::request::{BadSlot, Facts, NO_SLOT, PATH_SLOT, ValueProblem};
+use crate::runtime::collections::bit_set::has_bit;
+use crate::runtime::matching::regex::Case;
+use crate::runtime::matching::router::RouteSetId;
+use crate::segment::Parameter;
+
+use super::entries::Entries;
+
+/// Route sets with their names, the narrowest first. Handles share them.
+pub(crate) type NamedSets = Arc<[(RouteSetId, Box<[u8]>)]>;
+
+/// One part of a key, an entry of `per`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum KeyPart {
+    /// The value of the attribute in this slot.
+    Slot(u16),
+    /// The same for `ip`, where an address counts in its usual spelling.
+    Ip(u16),
+    /// The first bits of the IP address in this slot.
+    Address { slot: u16, bits: KeyBits },
+    /// The name of the customer's tier. The slot is that of the attribute `tier`.
+    Tier { slot: u16 },
+    /// The name of the entry to which the request falls in the limit's tables by an attribute.
+    Entry(Box<Entries>),
+    /// The method.
+    Method,
+    /// The path in normal form.
+    Path,
+    /// The method and the path, in which `:id` stands for each segment that looks like an id.
+    Endpoint,
+    /// The name of the first of these route sets that the request is in: a class, or a route.
+    Set(NamedSets),
+    /// One parameter of the path. The first of these routes that the request matches says which.
+    Segment(Arc<[(RouteSetId, Parameter)]>),
+}
+
+/// A part of a key that stands for all addresses of a network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct NetworkPart {
+    /// The bits of the network. Narrow ones are ordered first.
+    pub(crate) prefix: Reverse<u8>,
+    /// Its position in `per`.
+    pub(crate) position: u8,
+}
+
+impl NetworkPart {
+    /// It is ordered before all others.
+    pub(crate) const FIRST: Self = Self { prefix: Reverse(u8::MAX), position: 0 };
+
+    pub(crate) fn bits(self) -> KeyBits {
+        KeyBits { v4: self.prefix.0, v6: self.prefix.0 }
+    }
+}
+
+/// Stands for the route in the key of a request that matches none of a limit's routes.
+const NO_ROUTE: &[u8] = b"*";
+
+impl KeyPart {
+    /// The value of this part in the request. For an address it is the text as the request has it.
+    pub(crate) fn value<'a>(&'a self, facts: &Facts<'a>) -> Result<&'a [u8], BadSlot> {
+        let is_in = |set: RouteSetId| has_bit(set, facts.matched);
+        match self {
+            Self::Slot(slot) | Self::Ip(slot) | Self::Address { slot, .. } => {
+                let slot = *slot;
+                match facts.value(slot) {
+                    None => Err(BadSlot { slot, found: ValueProblem::Missing }),
+                    Some(UNKNOWN_ADDRESS) if matches!(self, Self::Ip(_)) => {
+                        Err(BadSlot { slot, found: ValueProblem::Invalid })
+                    }
+                    Some(value) => short_enough(slot, value),
+                }
+            }
+            Self::Tier { slot } => facts.tier_name.ok_or_else(|| facts.tier_problem(*slot)),
+            Self::Entry(entries) => Ok(entries.of(facts)),
+            Self::Method => Ok(facts.method),
+            Self::Path => short_enough(PATH_SLOT, facts.path),
+            Self::Endpoint => short_enough(PATH_SLOT, facts.endpoint),
+            Self::Set(sets) => {
+                let first = sets.iter().find(|(set, _)| is_in(*set));
+                Ok(first.map_or(NO_ROUTE, |(_, name)| &**name))
+            }
+            Self::Segment(sets) => {
+                let first = sets.iter().find(|(set, _)| is_in(*set));
+                let segment = first.and_then(|(_, parameter)| parameter.value(facts.path));
+                short_enough(PATH_SLOT, segment.unwrap_or(NO_ROUTE))
+            }
+        }
+    }
+
+    /// Whether its value is an address.
+    pub(crate) fn is_address(&self) -> bool {
+        matches!(self, Self::Address { .. } | Self::Ip(_))
+    }
+
+    /// A value of this part as people see it: an address has its usual spelling.
+    pub(crate) fn spelled<'a>(&self, value: &'a [u8], out: &'a mut [u8; TEXT_BYTES]) -> &'a [u8] {
+        if self.is_address() { address::usual(value, out) } else { value }
+    }
+
+    /// What is wrong with the value in the request, if anything is.
+    pub(crate) fn problem(&self, facts: &Facts<'_>) -> Option<BadSlot> {
+        match (self.value(facts), self) {
+            (Err(bad), _) => Some(bad),
+            (Ok(value), Self::Address { slot, .. }) if address::parse(value).is_none() => {
+                Some(BadSlot { slot: *slot, found: ValueProblem::Invalid })
+            }
+            _ => None,
+        }
+    }
+
+    /// Its entries, if it is the entry of a table.
+    pub(crate) fn entries(&self) -> Option<&Entries> {
+        if let Self::Entry(entries) = self { Some(entries) } else { None }
+    }
+
+    /// The slot of the attribute that it needs.
+    pub(crate) fn slot(&self) -> Option<u16> {
+        match self {
+            Self::Slot(slot)
+            | Self::Ip(slot)
+            | Self::Address { slot, .. }
+            | Self::Tier { slot } => Some(*slot),
+            _ => None,
+        }
+    }
+
+    /// Route sets that it names.
+    pub(crate) fn sets(&self) -> Vec<RouteSetId> {
+        match self {
+            Self::Set(sets) => sets.iter().map(|(set, _)| *set).collect(),
+            Self::Segment(sets) => sets.iter().map(|(set, _)| *set).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Whether it reads the method or the path themselves.
+    pub(crate) fn reads_path(&self) -> bool {
+        matches!(self, Self::Method | Self::Path | Self::Endpoint | Self::Segment(_))
+    }
+
+    /// Moves its attribute to its slot of a handle.
+    pub(crate) fn move_slot(&mut self, slot_of: impl Fn(u16) -> Option<u16>) {
+        if let Self::Entry(entries) = self {
+            entries.slot = slot_of(entries.slot).unwrap_or(NO_SLOT);
+            entries.names.move_slots(&slot_of);
+        }
+        if let Self::Slot(slot)
+        | Self::Ip(slot)
+        | Self::Address { slot, .. }
+        | Self::Tier { slot } = self
+        {
+            *slot = slot_of(*slot).unwrap_or(NO_SLOT);
+        }
+    }
+}
+
+/// A value, unless it is too long for a key.
+#[inline(always)]
+fn short_enough(slot: u16, value: &[u8]) -> Result<&[u8], BadSlot> {
+    if value.len() > KEY_VALUE_BYTES_MAX {
+        let found = ValueProblem::TooLong { bytes: value.len(), bytes_max: KEY_VALUE_BYTES_MAX };
+        return Err(BadSlot { slot, found });
+    }
+    Ok(value)
+}
+
+/// The attribute in an entry of `per`: `ip` for `ip/64`.
+pub(crate) fn attribute_in(entry: &str) -> &str {
+    entry.split('/').next().unwrap_or_default()
+}
+
+/// Writes method and path as [`KeyPart::Endpoint`] has them: `GET /users/:id/posts`. The path must
+/// be in normal form.
+pub(crate) fn write_endpoint(method: &[u8], path: &[u8], case: Case, out: &mut Vec<u8>) {
+    out.clear();
+    out.extend_from_slice(method);
+    out.push(b' ');
+    for segment in path.strip_prefix(b"/").unwrap_or(path).split(|byte| *byte == b'/') {
+        out.push(b'/');
+        out.extend_from_slice(if looks_like_id(segment) { b":id" } else { segment });
+    }
+
+    if case == Case::Ignored {
+        // Escapes stay in upper case, so a path in lower case has the same key in both ways.
+        for (index, part) in out[method.len()..].split_mut(|byte| *byte == b'%').enumerate() {
+            let escaped = if index == 0 { 0 } else { part.len().min(2) };
+            part[escaped..].make_ascii_lowercase();
+        }
+    }
+}
+
+/// Whether most characters of a segment are digits, or it has at least 16 with a digit among them,
+/// or it ends with `-` and a number: `7`, `2024-05-03`, a UUID, a token, `ABC-12`. Words and
+/// versions do not.
+fn looks_like_id(segment: &[u8]) -> bool {
+    let digits = segment.iter().filter(|byte| byte.is_ascii_digit()).count();
+    let number = segment.rsplit(|byte| *byte == b'-').next().unwrap_or_default();
+    let is_numbered = !number.is_empty() && number.iter().all(u8::is_ascii_digit);
+    let is_mostly_digits = digits > segment.len() / 2;
+    let is_long_code = digits > 0 && segment.len() >= ID_BYTES_MIN;
+
+    is_mostly_digits || is_long_code || is_numbered
+}
+
+/// From this length on, a segment with a digit looks like an id.
+const ID_BYTES_MIN: usize = 16;
+
+/// Hashes the values that these parts have in a request, for limits of `space`. `None` if one of
+/// them is missing or wrong.
+#[inline(always)]
+pub(crate) fn hash_parts(
+    space: &LimitSpace,
+    parts: &[KeyPart],
+    facts: &Facts<'_>,
+) -> Option<ValuesHash> {
+    // Most keys have one value, and a loop over one value costs more than its hash.
+    if let [KeyPart::Slot(slot)] = *parts {
+        let value = facts.value(slot).filter(|value| value.len() <= KEY_VALUE_BYTES_MAX)?;
+        return Some(space.hash_one(value));
+    }
+    hash_several(space, parts, facts, None)
+}
+
+/// Like [`hash_parts`], for any parts. With `network`, one of them counts as the network that its
+/// address is in.
+#[inline(never)]
+pub(super) fn hash_several(
+    space: &LimitSpace,
+    parts: &[KeyPart],
+    facts: &Facts<'_>,
+    network: Option<NetworkPart>,
+) -> Option<ValuesHash> {
+    let mut values: [&[u8]; KEY_ATTRIBUTES_MAX] = [&[]; KEY_ATTRIBUTES_MAX];
+    for (part, value) in parts.iter().zip(&mut values) {
+        *value = part.value(facts).ok()?;
+    }
+
+    // Few keys have addresses, so only those pay for the buffers.
+    if parts.iter().any(KeyPart::is_address) || network.is_some() {
+        return hash_with_addresses(space, parts, values, network);
+    }
+    Some(hash_values(space, values.get(..parts.len())?))
+}
+
+/// Hashes values after it has put the addresses among them into the form that keys have.
+fn hash_with_addresses(
+    space: &LimitSpace,
+    parts: &[KeyPart],
+    found: [&[u8]; KEY_ATTRIBUTES_MAX],
+    network: Option<NetworkPart>,
+) -> Option<ValuesHash> {
+    let mut addresses = [[0; TEXT_BYTES]; KEY_ATTRIBUTES_MAX];
+    let mut values: [&[u8]; KEY_ATTRIBUTES_MAX] = found;
+    for (((part, value), bytes), position) in
+        parts.iter().zip(&mut values).zip(&mut addresses).zip(0..)
+    {
+        let own = if let KeyPart::Address { bits, .. } = part { Some(*bits) } else { None };
+        let of_network =
+            network.filter(|network| network.position == position).map(NetworkPart::bits);
+        if let Some(bits) = of_network.or(own) {
+            let bytes = bytes.first_chunk_mut::<KEY_BYTES>()?;
+            *value = address::key_form(address::parse(value)?, bits, bytes);
+        } else if let KeyPart::Ip(_) = part {
+            *value = address::usual(value, bytes);
+        }
+    }
+    Some(hash_values(space, values.get(..parts.len())?))
+}
+
+/// Hashes values that are already in the form that keys have.
+#[inline]
+pub(crate) fn hash_values(space: &LimitSpace, values: &[&[u8]]) -> ValuesHash {
+    match values {
+        // All keys of a space have the same number of values, so a single one needs no length
+        // before it.
+        [value] => space.hash_one(value),
+        values => space.hash_values(values.iter().copied()),
+    }
+}
+
+/// Whether an entry of `per` has this name. For `ip/64` the name `ip` is enough.
+pub(crate) fn is_called(part: &str, name: &str) -> bool {
+    part == name || part.split_once('/').is_some_and(|(attribute, _)| attribute == name)
+}

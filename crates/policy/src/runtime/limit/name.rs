@@ -1,0 +1,72 @@
+//! The name of a customer, as its history stores it: attributes with their values.
+//!
+//! Unlike a [`Subject`](crate::runtime::inspect::subject::Subject), a name can be read without the
+//! policy. It is a list of texts, each after its length in two bytes: an attribute, its value, the
+//! next attribute, and so on. Of what a caller has sent, it has only what `log_attrs` lists.
+
+use tollkeeper_engine::totals::NAME_BYTES_MAX;
+
+use crate::runtime::collections::bytes::lossy_text;
+
+use super::key::KeyPart;
+
+/// A longer value is cut to so many bytes.
+pub const NAME_VALUE_BYTES_MAX: usize = 256;
+
+/// The bytes before each text, which say its length.
+const LENGTH_BYTES: usize = size_of::<u16>();
+
+/// Appends an attribute to the name that begins at `start`, if there is room.
+pub(crate) fn append(name: &mut Vec<u8>, start: usize, attribute: &str, value: &[u8]) {
+    let value = &value[..value.len().min(NAME_VALUE_BYTES_MAX)];
+    let pair_bytes = 2 * LENGTH_BYTES + attribute.len() + value.len();
+
+    if name.len() - start + pair_bytes <= NAME_BYTES_MAX {
+        for text in [attribute.as_bytes(), value] {
+            name.extend_from_slice(&(text.len() as u16).to_le_bytes());
+            name.extend_from_slice(text);
+        }
+    }
+}
+
+fn pairs(mut name: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    core::iter::from_fn(move || Some((take_text(&mut name)?, take_text(&mut name)?)))
+}
+
+fn take_text<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = u16::from_le_bytes(rest.split_off(..LENGTH_BYTES)?.try_into().ok()?);
+    rest.split_off(..usize::from(length))
+}
+
+/// The attributes in a name, with their values.
+pub fn name_attributes(name: &[u8]) -> Vec<(String, String)> {
+    pairs(name).map(|(attribute, value)| (lossy_text(attribute), lossy_text(value))).collect()
+}
+
+/// Whether a name has all these attributes, with these values. An empty list matches no name.
+pub fn name_has(name: &[u8], wanted: &[(String, String)]) -> bool {
+    if wanted.is_empty() {
+        return false;
+    }
+
+    wanted.iter().all(|(attribute, value)| {
+        pairs(name).any(|pair| pair == (attribute.as_bytes(), value.as_bytes()))
+    })
+}
+
+/// The parts of a key that a name has, one bit each. `is_logged` says whether `log_attrs` lists the
+/// part at a position.
+pub(crate) fn shown_parts(per: &[KeyPart], is_logged: impl Fn(usize) -> bool) -> u16 {
+    let mut shown = 0;
+    for (position, part) in per.iter().take(u16::BITS as usize).enumerate() {
+        let is_shown = match part {
+            KeyPart::Tier { .. } | KeyPart::Entry(_) | KeyPart::Method | KeyPart::Set(_) => true,
+            KeyPart::Slot(_) | KeyPart::Ip(_) | KeyPart::Address { .. } => is_logged(position),
+            KeyPart::Path | KeyPart::Endpoint | KeyPart::Segment(_) => false,
+        };
+        if is_shown {
+            shown |= 1 << position;
+        }
+    }
+    shown
+}

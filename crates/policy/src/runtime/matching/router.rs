@@ -1,0 +1,567 @@
+//! Finds the route sets that a request matches.
+//!
+//! A route set is a class, or the routes that one limit or rule lists. Several routes may match one
+//! request, and all of them count. So the router does not look for the best match: it walks the
+//! tree of all routes of an API along every branch that fits. It visits each node at most once, and
+//! allocates nothing.
+//!
+//! The compiler walks the same tree to compare route sets with each other.
+
+use crate::maxima::STEPS_MAX;
+use crate::path::normalize_method;
+use crate::runtime::collections::bit_set::set_bit;
+use crate::segment::SegmentTemplate;
+use crate::text::route::{PathSegment, Route};
+
+/// The steps of compiling a policy that it takes to compare a segment with a template.
+const TEMPLATE_STEPS: u64 = 10;
+
+/// Number of a route set within its API.
+pub(crate) type RouteSetId = u16;
+
+/// How the routes that [`Router::related`] finds relate to the given one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Relation {
+    /// Some request matches both.
+    Overlaps,
+    /// They match every request that the given route matches.
+    Covers,
+}
+
+/// All routes of an API, as one tree over the segments of paths.
+#[derive(Clone, Debug)]
+pub(crate) struct Router {
+    methods: Vec<Box<[u8]>>,
+    nodes: Vec<RouteNode>,
+    /// Words in a bit set that has one bit for each route set.
+    words: usize,
+    /// Whether a route or a condition of the API names `HEAD`. Otherwise it counts as `GET`.
+    pub(crate) names_head: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+struct RouteNode {
+    /// The next node for each literal segment, sorted by segment.
+    literals: Vec<(Box<[u8]>, u32)>,
+    /// The next node for each segment with parameters beside text.
+    templates: Vec<(SegmentTemplate, u32)>,
+    /// The next node for any other segment.
+    any: Option<u32>,
+    /// Routes that end at this node.
+    ends: Vec<RouteEnd>,
+    /// Routes that end at this node in `*`, and so match all paths below it.
+    rests: Vec<RouteEnd>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct RouteEnd {
+    /// Index in [`Router::methods`]; `None` is any method.
+    method: Option<u16>,
+    set: RouteSetId,
+}
+
+impl RouteNode {
+    /// The next node for a literal segment. Literals are in lower case, and requests in any.
+    fn after(&self, segment: &[u8]) -> Option<u32> {
+        let exact = self.literals.binary_search_by(|(literal, _)| (**literal).cmp(segment));
+        let found = match exact {
+            Err(_) if segment.iter().any(u8::is_ascii_uppercase) => {
+                let lower = || segment.iter().map(u8::to_ascii_lowercase);
+                self.literals.binary_search_by(|(literal, _)| literal.iter().copied().cmp(lower()))
+            }
+            exact => exact,
+        };
+        found.ok().map(|index| self.literals[index].1)
+    }
+
+    /// The next node for a segment of a route. If there is none yet, it becomes `fresh`.
+    fn child_or(&mut self, segment: &PathSegment, fresh: u32) -> u32 {
+        match segment {
+            PathSegment::Literal(literal) => {
+                match self.literals.binary_search_by(|(known, _)| (**known).cmp(literal)) {
+                    Ok(index) => self.literals[index].1,
+                    Err(index) => {
+                        self.literals.insert(index, (literal.as_slice().into(), fresh));
+                        fresh
+                    }
+                }
+            }
+            PathSegment::Template(template, _) => {
+                if let Some((_, next)) = self.templates.iter().find(|(known, _)| known == template)
+                {
+                    return *next;
+                }
+                self.templates.push((template.clone(), fresh));
+                fresh
+            }
+            PathSegment::Any(_) => *self.any.get_or_insert(fresh),
+        }
+    }
+}
+
+/// A method and a path that a route matches.
+pub(crate) struct ExampleRoute {
+    pub(crate) method: String,
+    pub(crate) path: String,
+}
+
+impl Default for ExampleRoute {
+    fn default() -> Self {
+        Self { method: "GET".to_owned(), path: "/".to_owned() }
+    }
+}
+
+impl Default for Router {
+    fn default() -> Self {
+        Self { methods: Vec::new(), nodes: vec![RouteNode::default()], words: 0, names_head: false }
+    }
+}
+
+impl Router {
+    /// An example of each route, such as `POST /images/1` for `POST /images/:id`.
+    pub(crate) fn example_routes(&self) -> Vec<ExampleRoute> {
+        let mut examples = Vec::new();
+        let mut unvisited = vec![(&self.nodes[0], String::new())];
+        while let Some((node, path)) = unvisited.pop() {
+            for end in node.ends.iter().chain(&node.rests) {
+                let mut example = ExampleRoute::default();
+                if let Some(method) = end.method {
+                    example.method =
+                        String::from_utf8_lossy(&self.methods[usize::from(method)]).into();
+                }
+                example.path += path.trim_start_matches('/');
+                examples.push(example);
+            }
+
+            let literals = node.literals.iter().map(|(text, next)| (text.to_vec(), *next));
+            let templates =
+                node.templates.iter().map(|(template, next)| (template.example(), *next));
+            let any = node.any.map(|next| (b"1".to_vec(), next));
+            for (segment, next) in literals.chain(templates).chain(any).rev() {
+                let segment = String::from_utf8_lossy(&segment);
+                unvisited.push((&self.nodes[next as usize], format!("{path}/{segment}")));
+            }
+        }
+        examples
+    }
+
+    /// Words in a bit set that has one bit for each route set.
+    pub(crate) fn words(&self) -> usize {
+        self.words
+    }
+
+    /// The number of nodes in the tree.
+    pub(crate) fn nodes(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// The method of a request as conditions and keys have it.
+    #[inline]
+    pub(crate) fn normal_method<'m>(&self, method: &'m [u8]) -> &'m [u8] {
+        let is_apart = self.names_head && method.eq_ignore_ascii_case(b"HEAD");
+        if is_apart { b"HEAD" } else { normalize_method(method) }
+    }
+
+    /// The index of a method. If no route names it, only routes for all methods match.
+    #[inline]
+    fn index_of(&self, method: &[u8]) -> Option<u16> {
+        self.methods.iter().position(|known| **known == *method).map(|index| index as u16)
+    }
+
+    /// The index of a method. It is added if it is new.
+    fn add_method(&mut self, method: &[u8]) -> u16 {
+        if let Some(index) = self.index_of(method) {
+            return index;
+        }
+        self.methods.push(method.into());
+        (self.methods.len() - 1) as u16
+    }
+
+    /// Adds a route of a route set.
+    pub(crate) fn add(&mut self, set: RouteSetId, route: &Route) {
+        self.names_head |= route.is_head();
+        self.words = self.words.max(usize::from(set / 64) + 1);
+        let method = route.method.as_ref().map(|method| self.add_method(method.as_bytes()));
+
+        let mut node = 0;
+        for segment in &route.segments {
+            let fresh = self.nodes.len() as u32;
+            let next = self.nodes[node].child_or(segment, fresh);
+            if next == fresh {
+                self.nodes.push(RouteNode::default());
+            }
+            node = next as usize;
+        }
+
+        let end = RouteEnd { method, set };
+        let node = &mut self.nodes[node];
+        if route.rest { node.rests.push(end) } else { node.ends.push(end) }
+    }
+
+    /// Sets one bit in `matched` for each route set that a request is in. The path must be normal.
+    pub(crate) fn matches(&self, method: &[u8], path: &[u8], matched: &mut Vec<u64>) {
+        matched.clear();
+        matched.resize(self.words, 0);
+
+        let path = path.strip_prefix(b"/").unwrap_or(path);
+        let rest = (!path.is_empty()).then_some(path);
+        self.walk(0, rest, self.index_of(method), matched);
+        if method == b"HEAD" {
+            self.walk(0, rest, self.index_of(b"GET"), matched);
+        }
+    }
+
+    /// The route sets of a request. If `method` is empty, there is one result for each method that
+    /// makes a difference.
+    pub(crate) fn matches_of(&self, method: &[u8], path: &[u8]) -> Vec<Vec<u64>> {
+        let any = self.methods.iter().map(|method| &**method).chain([&b""[..]]);
+        let methods: Vec<&[u8]> = if method.is_empty() { any.collect() } else { vec![method] };
+
+        let mut found = Vec::new();
+        for method in methods {
+            let mut matched = Vec::new();
+            self.matches(method, path, &mut matched);
+            if !found.contains(&matched) {
+                found.push(matched);
+            }
+        }
+        found
+    }
+
+    /// The route sets of which only the path can say whether a request with this method is in them.
+    pub(crate) fn depending_on_path(&self, method: &[u8]) -> Vec<u64> {
+        let also = if method == b"HEAD" { b"GET" } else { method };
+        let mut some = vec![0; self.words];
+        let mut all = vec![0; self.words];
+
+        for method in [method, also].map(|method| self.index_of(method)) {
+            for node in &self.nodes {
+                mark(&node.ends, method, &mut some);
+                mark(&node.rests, method, &mut some);
+            }
+            mark(&self.nodes[0].rests, method, &mut all);
+        }
+        some.iter().zip(all).map(|(some, all)| some & !all).collect()
+    }
+
+    /// The route sets of which only the method can say whether a request with this path is in them.
+    pub(crate) fn depending_on_method(&self, path: &[u8]) -> Vec<u64> {
+        let each = self.matches_of(b"", path);
+        let differing =
+            |word| each.iter().fold(0, |bits, sets| bits | (sets[word] ^ each[0][word]));
+        (0..self.words).map(differing).collect()
+    }
+
+    /// Sets one bit in `found` for each route set with a route that relates to this one. `found`
+    /// must have [`Router::words`]. Each node on the way adds to `spent_steps`, the work of
+    /// compiling the policy so far. Once that exceeds [`STEPS_MAX`], the result is incomplete.
+    pub(crate) fn related(
+        &self,
+        route: &Route,
+        relation: Relation,
+        spent_steps: &mut u64,
+        found: &mut [u64],
+    ) {
+        let method = match &route.method {
+            Some(name) => {
+                self.index_of(name.as_bytes()).map_or(GivenMethod::Unlisted, GivenMethod::Listed)
+            }
+            None => GivenMethod::Any,
+        };
+        let paired_method = match (route.method.as_deref(), relation) {
+            (Some("HEAD"), _) => self.index_of(b"GET"),
+            (Some("GET"), Relation::Overlaps) => self.index_of(b"HEAD"),
+            _ => None,
+        };
+
+        let mut search = Search {
+            router: self,
+            relation,
+            method,
+            paired_method,
+            ends_in_wildcard: route.rest,
+            spent_steps,
+            found,
+        };
+        search.visit(0, &route.segments);
+    }
+
+    /// Follows every branch that fits `rest`. It goes at most `ROUTE_SEGMENTS_MAX` deep.
+    fn walk(&self, node: u32, rest: Option<&[u8]>, method: Option<u16>, matched: &mut [u64]) {
+        let node = &self.nodes[node as usize];
+        mark(&node.rests, method, matched);
+        let Some(rest) = rest else {
+            mark(&node.ends, method, matched);
+            return;
+        };
+
+        if node.literals.is_empty() && node.any.is_none() && node.templates.is_empty() {
+            return;
+        }
+        let length = rest.iter().position(|byte| *byte == b'/').unwrap_or(rest.len());
+        let segment = &rest[..length];
+        let tail = rest.get(length + 1..);
+
+        if let Some(next) = node.after(segment) {
+            self.walk(next, tail, method, matched);
+        }
+        for (template, next) in &node.templates {
+            if template.matches(segment) {
+                self.walk(*next, tail, method, matched);
+            }
+        }
+        if let Some(any) = node.any {
+            self.walk(any, tail, method, matched);
+        }
+    }
+}
+
+/// The method of the route with which a [`Search`] compares the others.
+#[derive(Clone, Copy)]
+enum GivenMethod {
+    /// The route names no method, so it matches all.
+    Any,
+    /// The method with this index in [`Router::methods`].
+    Listed(u16),
+    /// A method that no route in the tree names.
+    Unlisted,
+}
+
+/// Searches the tree for routes that relate to one route.
+struct Search<'r> {
+    router: &'r Router,
+    relation: Relation,
+    method: GivenMethod,
+    /// Another method that relates to it, since `GET` matches `HEAD` too.
+    paired_method: Option<u16>,
+    /// Whether the given route ends in `*`.
+    ends_in_wildcard: bool,
+    spent_steps: &'r mut u64,
+    found: &'r mut [u64],
+}
+
+impl Search<'_> {
+    /// Visits a node that fits the segments so far. `segments` are those that follow.
+    fn visit(&mut self, node: u32, segments: &[PathSegment]) {
+        *self.spent_steps += 1;
+        if *self.spent_steps > STEPS_MAX {
+            return;
+        }
+
+        let router = self.router;
+        let node = &router.nodes[node as usize];
+        let overlaps = self.relation == Relation::Overlaps;
+
+        // Only a route that ends in `*`, too, covers one that does.
+        let reaches_ends = segments.is_empty() && (overlaps || !self.ends_in_wildcard);
+        let ends = if reaches_ends { &*node.ends } else { &[] };
+        for end in node.rests.iter().chain(ends) {
+            let is_related = match self.method {
+                _ if end.method.is_none() || end.method == self.paired_method => true,
+                GivenMethod::Any => overlaps,
+                GivenMethod::Listed(index) => end.method == Some(index),
+                GivenMethod::Unlisted => false,
+            };
+            if is_related {
+                set_bit(end.set, self.found);
+            }
+        }
+
+        let (next, after) = match segments.split_first() {
+            Some((next, after)) => (Some(next), after),
+            None if self.ends_in_wildcard && overlaps => (None, segments),
+            None => return,
+        };
+
+        if let Some(PathSegment::Literal(literal)) = next {
+            if let Some(child) = node.after(literal) {
+                self.visit(child, after);
+            }
+        } else if overlaps {
+            for (literal, child) in &node.literals {
+                match next {
+                    Some(PathSegment::Template(own, _)) if !own.matches(literal) => {
+                        *self.spent_steps += 1
+                    }
+                    _ => self.visit(*child, after),
+                }
+            }
+        }
+
+        for (template, child) in &node.templates {
+            *self.spent_steps += TEMPLATE_STEPS;
+            let is_related = match next {
+                Some(PathSegment::Literal(literal)) => template.matches(literal),
+                Some(PathSegment::Template(own, _)) if overlaps => template.overlap(own).is_some(),
+                Some(PathSegment::Template(own, _)) => template.covers(own),
+                Some(PathSegment::Any(_)) | None => overlaps,
+            };
+            if is_related {
+                self.visit(*child, after);
+            }
+        }
+
+        if let Some(any) = node.any {
+            self.visit(any, after);
+        }
+    }
+}
+
+/// Adds to `matched` the sets of those routes that are for this method.
+fn mark(ends: &[RouteEnd], method: Option<u16>, matched: &mut [u64]) {
+    for end in ends {
+        if end.method.is_none() || end.method == method {
+            set_bit(end.set, matched);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::collections::bit_set::has_bit;
+    use proptest::prelude::*;
+
+    use crate::path::normalize;
+
+    /// A tree in which each route is a set of its own.
+    fn router_of(routes: &[Route]) -> Router {
+        let mut router = Router::default();
+        routes.iter().enumerate().for_each(|(set, route)| router.add(set as u16, route));
+        router
+    }
+
+    fn matched(routes: &[&str], method: &str, path: &str) -> Vec<usize> {
+        let parsed: Vec<Route> = routes.iter().map(|text| Route::parse(text).unwrap()).collect();
+        let router = router_of(&parsed);
+        let (mut scratch, mut words) = (Vec::new(), Vec::new());
+        let path = normalize(path.as_bytes(), &mut scratch);
+        router.matches(method.as_bytes(), path, &mut words);
+        (0..routes.len()).filter(|set| words[set / 64] & (1 << (set % 64)) != 0).collect()
+    }
+
+    #[test]
+    fn every_route_that_fits_matches() {
+        let routes = ["/a/:x", "/a/b", "/a/b/*", "/:y/b", "GET *", "POST /a/b", "/a/:x/c", "*"];
+        assert_eq!(matched(&routes, "GET", "/a/b"), [0, 1, 2, 3, 4, 7]);
+        assert_eq!(matched(&routes, "HEAD", "/a/b/c"), [2, 4, 6, 7]);
+        assert_eq!(matched(&routes, "POST", "/a/b/?q"), [0, 1, 2, 3, 5, 7]);
+        assert_eq!(matched(&routes, "PUT", "/z/c"), [7]);
+        assert_eq!(matched(&routes, "PUT", "/"), [7]);
+    }
+
+    #[test]
+    fn a_star_matches_an_empty_rest_but_a_named_segment_does_not() {
+        assert_eq!(matched(&["/prompt/*", "/prompt/:id"], "GET", "/prompt/"), [0]);
+        assert_eq!(matched(&["/prompt/*", "/prompt/:id"], "GET", "/prompt"), [0]);
+        assert_eq!(matched(&["/prompt/*", "/prompt/:id"], "GET", "/prompt/a/b"), [0]);
+        assert_eq!(matched(&["/prompt/*", "/prompt/:id"], "GET", "/prompts"), [0usize; 0]);
+    }
+
+    /// The rule for one route, as `docs/reference/policy.md` has it.
+    fn naive(route: &Route, method: &str, path: &str) -> bool {
+        let also = if method == "HEAD" { "GET" } else { method };
+        if route.method.as_ref().is_some_and(|wanted| wanted != method && wanted != also) {
+            return false;
+        }
+        let segments: Vec<&str> = path.split('/').filter(|segment| !segment.is_empty()).collect();
+        if segments.len() < route.segments.len()
+            || (segments.len() > route.segments.len() && !route.rest)
+        {
+            return false;
+        }
+        route.segments.iter().zip(segments).all(|(segment, found)| match segment {
+            PathSegment::Literal(literal) => literal.eq_ignore_ascii_case(found.as_bytes()),
+            PathSegment::Any(_) => true,
+            PathSegment::Template(template, _) => fits(&template.example(), found.as_bytes()),
+        })
+    }
+
+    /// Each `x` in the pattern stands for at least one byte.
+    fn fits(pattern: &[u8], text: &[u8]) -> bool {
+        match (pattern, text) {
+            ([b'x', rest @ ..], _) => (1..=text.len()).any(|taken| fits(rest, &text[taken..])),
+            ([own, rest @ ..], [byte, text @ ..]) => {
+                own.eq_ignore_ascii_case(byte) && fits(rest, text)
+            }
+            _ => pattern.is_empty() && text.is_empty(),
+        }
+    }
+
+    fn route_text() -> impl Strategy<Value = String> {
+        let segment = prop_oneof![
+            3 => prop::sample::select(vec!["a", "b", "C", ":x", ":y"]),
+            1 => prop::sample::select(vec![
+                "a.b", "{x}", "a{x}", "{x}.B", "{x}.{y}", "a.{x}b", "{x}.{y}.{z}",
+            ]),
+        ];
+        let method = prop::sample::select(vec!["", "GET ", "HEAD ", "POST "]);
+        (method, prop::collection::vec(segment, 0..4), any::<bool>()).prop_map(
+            |(method, segments, rest)| {
+                let mut text = format!("{method}/{}", segments.join("/"));
+                if rest {
+                    text.push_str(if segments.is_empty() { "*" } else { "/*" });
+                }
+                text
+            },
+        )
+    }
+
+    fn request() -> impl Strategy<Value = (&'static str, String)> {
+        let segment = prop_oneof![3 => "[aBcd]", 1 => "[aB.]{0,4}[aB]"];
+        let method = prop::sample::select(vec!["GET", "HEAD", "POST", "PUT"]);
+        (method, prop::collection::vec(segment, 0..5))
+            .prop_map(|(method, segments)| (method, format!("/{}", segments.join("/"))))
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(1024))]
+
+        #[test]
+        fn the_tree_agrees_with_the_rule(
+            routes in prop::collection::vec(route_text(), 1..80), (method, path) in request(),
+        ) {
+            let texts: Vec<&str> = routes.iter().map(String::as_str).collect();
+            let expected: Vec<usize> = (0..texts.len())
+                .filter(|index| naive(&Route::parse(texts[*index]).unwrap(), method, &path))
+                .collect();
+            prop_assert_eq!(matched(&texts, method, &path), expected);
+        }
+
+        #[test]
+        fn the_tree_compares_routes_as_pairs_do(
+            routes in prop::collection::vec(route_text(), 1..80), route in route_text(),
+        ) {
+            let routes: Vec<Route> = routes.iter().map(|text| Route::parse(text).unwrap()).collect();
+            let (router, route) = (router_of(&routes), Route::parse(&route).unwrap());
+            let related = |relation| {
+                let mut found = vec![0; router.words()];
+                router.related(&route, relation, &mut 0, &mut found);
+                (0..routes.len()).filter(|set| has_bit(*set as u16, &found)).collect::<Vec<_>>()
+            };
+            let of_pairs = |holds: &dyn Fn(&Route) -> bool| {
+                (0..routes.len()).filter(|set| holds(&routes[*set])).collect::<Vec<_>>()
+            };
+            prop_assert_eq!(related(Relation::Covers), of_pairs(&|other| other.covers(&route)));
+            prop_assert_eq!(
+                related(Relation::Overlaps), of_pairs(&|other| other.overlap(&route).is_some())
+            );
+        }
+
+        #[test]
+        fn covers_and_overlap_agree_with_the_rule(
+            a in route_text(), b in route_text(), (method, path) in request(),
+        ) {
+            let (a, b) = (Route::parse(&a).unwrap(), Route::parse(&b).unwrap());
+            let (in_a, in_b) = (naive(&a, method, &path), naive(&b, method, &path));
+            prop_assert!(!a.covers(&b) || !in_b || in_a);
+            match a.overlap(&b) {
+                None => prop_assert!(!(in_a && in_b)),
+                Some(example) => {
+                    let (method, path) = example.split_once(' ').unwrap();
+                    prop_assert!(naive(&a, method, path) && naive(&b, method, path));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,580 @@
+//! What a handle finds out about a request before it looks at limits: its route sets and its
+//! customer.
+//!
+//! For `GET /orders` with `api_key=k1`, the [`Facts`] may say that the route is in the class
+//! `read`, and that the key is recorded for the account `acme` in the tier `pro`.
+//!
+//! # Declared attributes
+//!
+//! Gives a request the values of the attributes that its API declares.
+//!
+//! This happens once, where a request comes in. So keys, conditions, tables, identities and replies
+//! all see the same normal form. To do it a second time changes nothing.
+//!
+//! # Incomplete routes
+//!
+//! Requests that have a method and no path, or a path and no method.
+//!
+//! Such a request can be decided if the missing half makes no difference. `GET *` needs no path,
+//! and `POST /login` needs no method if the path is another.
+
+use crate::path::normalize;
+use crate::range::is_malformed_number;
+use crate::runtime::attributes::address::UNKNOWN_ADDRESS;
+use crate::runtime::attributes::carried::Unclear;
+use crate::runtime::attributes::declared::Given;
+use crate::runtime::attributes::identities::{ACCOUNT, Identities};
+use crate::runtime::attributes::request::{
+    BadSlot, Facts, METHOD_SLOT, PATH_SLOT, Recorded, Request, RequestPart, ValueProblem,
+};
+use crate::runtime::attributes::resolved::ResolveError;
+use crate::runtime::handle::Handle;
+use crate::runtime::handle::limits::Limits;
+use crate::runtime::handle::slots::Slots;
+use crate::runtime::limit::Limit;
+use crate::runtime::limit::calendar::CalendarWindow;
+use crate::runtime::limit::charge::Context;
+use crate::runtime::limit::key::{KeyPart, write_endpoint};
+use crate::runtime::limit::scratch::RouteBuffers;
+use crate::runtime::matching::matcher::Matcher;
+use crate::runtime::matching::router::Router;
+use crate::runtime::matching::rules::RuleScope;
+use crate::runtime::matching::values::Choice;
+use crate::text::words::{Mode, RuleEffect};
+
+use super::partly_known::{PartlyKnown, Truth, Unknown};
+
+/// Whose request it is.
+#[derive(Clone, Copy, Debug)]
+pub struct AccountAndTier<'a> {
+    /// Name of the account.
+    pub account: Option<&'a [u8]>,
+    /// Name of the tier.
+    pub tier: Option<&'a [u8]>,
+}
+
+impl Handle {
+    /// Finds the route sets and the customer of a request.
+    #[inline(always)]
+    pub(crate) fn facts<'f>(
+        &'f self,
+        request: &Request<'f>,
+        context: &Context<'f>,
+        buffers: &'f mut RouteBuffers,
+    ) -> Result<Facts<'f>, ResolveError> {
+        let mut facts = self.unrouted(request);
+        if let Some(router) = &self.routing.router {
+            self.find_route(router, context, buffers, &mut facts)?;
+        }
+        if self.tiers.slot.is_some() || self.account.is_some() {
+            self.find_subject(request, context, &mut facts);
+        }
+        Ok(facts)
+    }
+
+    #[inline(never)]
+    fn find_route<'f>(
+        &self,
+        router: &Router,
+        context: &Context<'_>,
+        RouteBuffers { path, endpoint, matched }: &'f mut RouteBuffers,
+        facts: &mut Facts<'f>,
+    ) -> Result<(), ResolveError> {
+        facts.method =
+            router.normal_method(self.route_value(&facts.request, context, METHOD_SLOT)?);
+        facts.path = normalize(self.route_value(&facts.request, context, PATH_SLOT)?, path);
+
+        router.matches(facts.method, facts.path, matched);
+        facts.matched = matched;
+        if self.routing.has_endpoint_keys {
+            write_endpoint(facts.method, facts.path, self.routing.endpoint_case, endpoint);
+            facts.endpoint = endpoint;
+        }
+        Ok(())
+    }
+
+    /// Finds the customer of a request, but not its route sets.
+    pub(crate) fn subject_facts<'f>(
+        &'f self,
+        request: &Request<'f>,
+        context: &Context<'f>,
+    ) -> Facts<'f> {
+        let mut facts = self.unrouted(request);
+        self.find_subject(request, context, &mut facts);
+        facts
+    }
+
+    /// The value of an attribute in a request. For `account` and its attributes it is what was
+    /// found.
+    pub fn attribute<'f>(
+        &'f self,
+        slot: usize,
+        request: &Request<'f>,
+        identities: &'f Identities,
+    ) -> Option<&'f [u8]> {
+        if let Some(value) = request.values.get(slot).copied().flatten() {
+            return Some(value);
+        }
+
+        let is_account =
+            self.account.as_ref().is_some_and(|slots| usize::from(slots.account) == slot);
+        if !is_account && !self.is_of_account(slot as u16) {
+            return None;
+        }
+
+        let context = Context { identities: Some(identities), ..Context::default() };
+        self.subject_facts(request, &context).value(slot as u16)
+    }
+
+    /// The account and the tier of a request, as far as the policy reads them.
+    pub fn account_and_tier<'f>(
+        &'f self,
+        request: &Request<'f>,
+        identities: &'f Identities,
+    ) -> AccountAndTier<'f> {
+        let context = Context { identities: Some(identities), ..Context::default() };
+        let facts = self.subject_facts(request, &context);
+        let account = facts.account.or_else(|| request.value(self.slot(ACCOUNT)? as u16));
+        let account = account.filter(|name| Unclear::of_marker(name).is_none());
+
+        AccountAndTier { account, tier: facts.tier_name }
+    }
+
+    /// The facts of a request before its route and its customer are found.
+    #[inline]
+    pub(crate) fn unrouted<'f>(&'f self, request: &Request<'f>) -> Facts<'f> {
+        Facts {
+            request: *request,
+            matched: self.routing.known_sets.bits(),
+            method: &[],
+            path: &[],
+            endpoint: &[],
+            limits: Some(&self.limits),
+            tier: None,
+            tier_name: None,
+            names_tier: false,
+            account_slot: None,
+            account: None,
+            recorded: None,
+        }
+    }
+
+    /// Finds the account and the tier. The request names them, or it brings an identity that was
+    /// recorded for an account.
+    fn find_subject<'f>(
+        &'f self,
+        request: &Request<'f>,
+        context: &Context<'f>,
+        facts: &mut Facts<'f>,
+    ) {
+        let mut tier = self.tiers.slot.and_then(|slot| request.value(slot));
+        if let Some(slots) = &self.account {
+            facts.account_slot = Some(slots.account);
+            facts.account = request.value(slots.account);
+            if !slots.attributes.is_empty() {
+                let attributes = &*slots.attributes;
+                let identities = context.identities;
+                facts.recorded = Some(Recorded { attributes, identities });
+            }
+
+            let is_complete = facts.account.is_some() && tier.is_some();
+            if !is_complete && let Some(identities) = context.identities {
+                // What the request says wins over what was recorded.
+                let identified = slots.identify(request, identities);
+                facts.account = facts.account.or(identified.map(|found| found.account));
+                tier = tier.or_else(|| slots.recorded_tier(facts.account?, identified, identities));
+            }
+        }
+
+        facts.names_tier = tier.is_some();
+        facts.tier = match tier {
+            Some(name) => self.tiers.index_of(name),
+            None => self.tiers.default,
+        };
+        let tier = facts.tier.and_then(|tier| self.tiers.get(usize::from(tier)));
+        facts.tier_name = tier.map(|tier| tier.name.as_bytes());
+    }
+
+    /// The method or the target. Its length is not checked here, because a limit must not fail when
+    /// a client makes its path longer. Each frontend has its own maximum for what it reads.
+    fn route_value<'r>(
+        &self,
+        request: &Request<'r>,
+        context: &Context<'_>,
+        slot: u16,
+    ) -> Result<&'r [u8], ResolveError> {
+        match request.value(slot) {
+            Some(value) => Ok(value),
+            None if self.can_deny(context) => {
+                let found = ValueProblem::Missing;
+                Err(ResolveError::BadAttribute { limit: None, slot, found })
+            }
+            None => Ok(&[]),
+        }
+    }
+
+    /// Whether the API denies any requests. If it does, one without a route must not pass, because
+    /// it would evade whatever is for its route.
+    #[cold]
+    fn can_deny(&self, context: &Context<'_>) -> bool {
+        let facts = Facts::of_tier(None);
+        self.rules.iter().any(|rule| rule.effect == RuleEffect::Deny)
+            || self.limits.iter().any(|limit| limit.mode_for(&facts, context) == Mode::Enforce)
+    }
+
+    /// Fails if an unclear value could change what a rule or an enforced limit does with the
+    /// request. `named` are the limits that the caller picked.
+    #[inline(never)]
+    pub(in crate::runtime) fn check_unclear(
+        &self,
+        named: Option<&[u16]>,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+    ) -> Result<(), ResolveError> {
+        self.check_unclear_except(named, facts, context, &|_| false)
+    }
+
+    /// Like [`Handle::check_unclear`], but ignores the limits for which `is_ignored` returns true.
+    pub(super) fn check_unclear_except(
+        &self,
+        named: Option<&[u16]>,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+        is_ignored: &dyn Fn(&Limit) -> bool,
+    ) -> Result<(), ResolveError> {
+        if let Some(slot) = self.slots.malformed_number(facts) {
+            let request = PartlyKnown { handle: self, facts, unknown: Unknown::Values(0) };
+            if let Some(reader) = request.matters_to(named, context, is_ignored) {
+                return Err(reader.refusal(slot, ValueProblem::Invalid));
+            }
+        }
+
+        // They are unknown together, or the marker of one would settle a condition on both.
+        let mut slots = 0;
+        for BadSlot { slot, found } in self.slots.unclear_slots(facts) {
+            slots |= 1 << slot;
+            let request = PartlyKnown { handle: self, facts, unknown: Unknown::Values(slots) };
+            if let Some(reader) = request.matters_to(named, context, is_ignored) {
+                return Err(reader.refusal(slot, found));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the request's malformed number, if one of the limit's ranges depends on that number.
+    /// `is_named` means that the limit applies regardless of its scope.
+    pub(super) fn malformed_number_for(
+        &self,
+        limit: &Limit,
+        is_named: bool,
+        facts: &Facts<'_>,
+    ) -> Option<BadSlot> {
+        let slot = self.slots.malformed_number(facts)?;
+        let request = PartlyKnown { handle: self, facts, unknown: Unknown::Values(0) };
+        let applies = if is_named { Truth::Yes } else { request.applies(limit) };
+        let found = ValueProblem::Invalid;
+        request.affects(limit, applies).then_some(BadSlot { slot, found })
+    }
+
+    /// Whether the policy reads the attribute in a slot as a number.
+    pub(in crate::runtime) fn is_number(&self, slot: u16) -> bool {
+        self.slots.ranged.contains(&slot)
+            || self.limits.iter().any(|limit| limit.capacity.is_scaled_by(slot))
+    }
+
+    /// The first unclear value that a limit reads, in its key, its tables or its conditions.
+    pub(in crate::runtime) fn unclear_for(
+        &self,
+        limit: &Limit,
+        facts: &Facts<'_>,
+    ) -> Option<BadSlot> {
+        self.slots.unclear_slots(facts).find(|BadSlot { slot, .. }| {
+            let request = PartlyKnown { handle: self, facts, unknown: Unknown::Values(1 << slot) };
+            request.is_read_by(limit)
+                || limit.matchers().any(|matcher| request.is_tested_by(matcher))
+        })
+    }
+
+    /// The limits for a request that has only one of method and path, as indexes in
+    /// [`Handle::limits`]. The caller checks them with an empty value for the other.
+    ///
+    /// `None` if a rule or a limit needs the other, so that the request must be denied.
+    pub fn limits_for_half_route(
+        &self,
+        part: &RequestPart<'_>,
+        context: &Context<'_>,
+    ) -> Option<Vec<u16>> {
+        let router = self.routing.router.as_ref()?;
+        let lacks_method = part.request.value(METHOD_SLOT).is_none();
+        let missing_slot = if lacks_method { METHOD_SLOT } else { PATH_SLOT };
+        let mut values = part.request.values.to_vec();
+        *values.get_mut(usize::from(missing_slot))? = Some(&[]);
+
+        let mut buffers = RouteBuffers::default();
+        let request = Request { values: &values, ..part.request };
+        let facts = self.facts(&request, context, &mut buffers).ok()?;
+
+        let unknown = if lacks_method {
+            Unknown::Method(router.depending_on_method(facts.path))
+        } else {
+            Unknown::Path(router.depending_on_path(facts.method))
+        };
+        let half = PartlyKnown { handle: self, facts: &facts, unknown };
+
+        let rule_for_empty_value = self.rules.rule_for(&facts).ok()?.map(usize::from);
+        for (index, RuleScope { when, unless }) in self.rules.scopes.iter().enumerate() {
+            let denies = self.rules[index].effect == RuleEffect::Deny;
+            match half.matches_unless(when.as_ref(), unless) {
+                Truth::Yes => return Some(Vec::new()),
+                // The request must neither evade a denial, nor bypass the limits by the empty
+                // value.
+                Truth::Maybe if denies || rule_for_empty_value == Some(index) => return None,
+                Truth::No | Truth::Maybe => {}
+            }
+        }
+
+        let mut found = Vec::new();
+        for (limit, index) in self.limits.iter().zip(0..) {
+            let applies = match part.limits {
+                Some(named) => Truth::from(named.contains(&index)),
+                None if limit.chain.is_fallback => Truth::No,
+                None => half.applies(limit),
+            };
+            if applies == Truth::No {
+                continue;
+            }
+
+            let needs_other_half = applies == Truth::Maybe
+                || half.has_uncertain_routes(limit)
+                || is_in_key(&half, limit);
+            if !needs_other_half {
+                found.push(index);
+            } else if limit.mode_despite(ValueProblem::Missing, &facts, context) == Mode::Enforce {
+                return None;
+            }
+        }
+        Some(found)
+    }
+}
+
+impl Limits {
+    /// Fails if the client's address is unknown, and would choose an enforced limit or its quota.
+    #[inline(never)]
+    pub(super) fn check_address(
+        &self,
+        slot: u16,
+        facts: &Facts<'_>,
+        context: &Context<'_>,
+    ) -> Result<(), ResolveError> {
+        if facts.value(slot) != Some(UNKNOWN_ADDRESS) {
+            return Ok(());
+        }
+
+        for (index, limit) in (0..).zip(self) {
+            let mut choosing = limit.capacity.quotas.attributes().chain(limit.pricing.attributes());
+            let needs_address = match &limit.scope.on {
+                Some(on) if !on.matches(facts) => on.matches_for_some_address(facts),
+                _ => choosing.any(|read| read == slot),
+            };
+
+            if needs_address
+                && !limit.scope.except.matches(facts)
+                && limit.mode_for(facts, context) == Mode::Enforce
+            {
+                let found = ValueProblem::Invalid;
+                return Err(ResolveError::BadAttribute { limit: Some(index), slot, found });
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Slots {
+    /// The first slot whose value is clear, but cannot be compared with its ranges.
+    fn malformed_number(&self, facts: &Facts<'_>) -> Option<u16> {
+        self.ranged.iter().copied().find(|slot| {
+            let value = facts.value(*slot).unwrap_or_default();
+            let is_marked =
+                self.declared_in((*slot).into()).is_some() && Unclear::of_marker(value).is_some();
+            is_malformed_number(value) && !is_marked
+        })
+    }
+
+    fn unclear_slots(&self, facts: &Facts<'_>) -> impl Iterator<Item = BadSlot> {
+        (0..self.len() as u16).filter_map(move |slot| {
+            self.declared_in(slot.into())?;
+            Some(match Unclear::of_marker(facts.request.value(slot)?)? {
+                Unclear::Ambiguous | Unclear::Listed => {
+                    BadSlot { slot, found: ValueProblem::Ambiguous }
+                }
+                Unclear::Unreadable => BadSlot { slot, found: ValueProblem::Invalid },
+            })
+        })
+    }
+
+    /// Appends the value that limits see in a slot, and returns whether there is one. Cookies and
+    /// tokens themselves are left behind. `buffer` is only for the work.
+    pub fn write_value(
+        &self,
+        slot: usize,
+        request: &Request<'_>,
+        buffer: &mut Vec<u8>,
+        out: &mut Vec<u8>,
+    ) -> bool {
+        let value = request.value(slot as u16);
+        let Some(attribute) = self.declared_in(slot) else {
+            let is_attribute = || self.get(slot).is_some_and(|slot| !slot.is_carrier());
+            let value = value.filter(|_| is_attribute());
+            out.extend_from_slice(value.unwrap_or_default());
+            return value.is_some();
+        };
+
+        let carrier = attribute.origin.as_ref().and_then(|origin| self.index_of(origin.carrier()?));
+        let carrier = carrier.and_then(|slot| request.value(slot as u16));
+        let target = if self.has_route { request.value(PATH_SLOT) } else { None };
+        attribute.write(Given { value, carrier, target }, buffer, out)
+    }
+
+    /// Calls `take` with the request as limits see it. It allocates, so it is not for each check.
+    pub fn with_attributes<R>(
+        &self,
+        request: &Request<'_>,
+        take: impl FnOnce(&Request<'_>) -> R,
+    ) -> R {
+        if !self.declares_attributes() {
+            return take(request);
+        }
+
+        let mut buffer = Vec::new();
+        let mut values = Vec::with_capacity(self.len());
+        for slot in 0..self.len() {
+            let mut value = Vec::new();
+            let has_value = self.write_value(slot, request, &mut buffer, &mut value);
+            values.push(has_value.then_some(value));
+        }
+
+        let values: Vec<Option<&[u8]>> = values.iter().map(Option::as_deref).collect();
+        take(&Request { values: &values, costs: request.costs })
+    }
+}
+
+/// What needs an unclear value.
+#[derive(Clone, Copy)]
+enum Reader {
+    Rule,
+    /// The limit with this index.
+    Limit(u16),
+}
+
+impl Reader {
+    fn refusal(self, slot: u16, found: ValueProblem) -> ResolveError {
+        let limit = match self {
+            Self::Rule => None,
+            Self::Limit(index) => Some(index),
+        };
+        ResolveError::BadAttribute { limit, slot, found }
+    }
+}
+
+impl PartlyKnown<'_> {
+    /// The first rule or limit to which the unclear values matter.
+    fn matters_to(
+        &self,
+        named: Option<&[u16]>,
+        context: &Context<'_>,
+        is_ignored: &dyn Fn(&Limit) -> bool,
+    ) -> Option<Reader> {
+        for RuleScope { when, unless } in &self.handle.rules.scopes {
+            match self.matches_unless(when.as_ref(), unless) {
+                Truth::Yes => return None,
+                Truth::No => {}
+                Truth::Maybe => return Some(Reader::Rule),
+            }
+        }
+
+        for (index, limit) in (0..).zip(&self.handle.limits) {
+            let applies = match named {
+                Some(named) => Truth::from(named.contains(&index)),
+                None => self.applies(limit),
+            };
+            if self.affects(limit, applies)
+                && limit.mode_for(self.facts, context) == Mode::Enforce
+                && !is_ignored(limit)
+            {
+                return Some(Reader::Limit(index));
+            }
+        }
+        None
+    }
+
+    /// Whether the unclear values could change what the limit charges.
+    fn affects(&self, limit: &Limit, applies: Truth) -> bool {
+        let depends_on_them = match applies {
+            Truth::Yes => self.is_read_by(limit) || self.lacks_number(limit),
+            Truth::No => false,
+            Truth::Maybe => true,
+        };
+        depends_on_them && !self.is_surely_free(limit)
+    }
+
+    /// Whether the request is free, and no unclear value takes part in choosing its cost.
+    fn is_surely_free(&self, limit: &Limit) -> bool {
+        limit.pricing.is_free_for(self.facts)
+            && limit.pricing.costs.choices_for(self.facts).all(|choice| self.is_certain(choice))
+    }
+
+    /// Whether a table picks its entry without an unclear value.
+    fn is_certain(&self, choice: &Choice) -> bool {
+        match choice {
+            Choice::Tier { .. } => !self.is_tier_unclear(),
+            Choice::Attribute { slot, .. } => {
+                !self.is_unclear(*slot) && !choice.lacks_number(self.facts)
+            }
+            Choice::Routes { .. } => true,
+        }
+    }
+
+    /// Whether a malformed number would choose the limit's quota or cost, or say if a report
+    /// counts.
+    fn lacks_number(&self, limit: &Limit) -> bool {
+        let facts = self.facts;
+        let weights =
+            limit.pricing.summands.iter().flat_map(|summand| summand.weights.choices_for(facts));
+        let tables =
+            limit.capacity.quotas.choices_for(facts).chain(limit.pricing.costs.choices_for(facts));
+        tables.chain(weights).any(|table| table.lacks_number(facts))
+            || limit.charging.reports.iter().any(|reports| self.matches(reports) == Truth::Maybe)
+    }
+
+    fn is_read_by(&self, limit: &Limit) -> bool {
+        let of_key = limit.keys.parts.iter().filter_map(KeyPart::slot);
+        let of_calendar = limit.capacity.calendar.iter().flat_map(CalendarWindow::slots);
+        let of_tables = limit.capacity.quotas.attributes().chain(limit.pricing.attributes());
+        let mut slots = of_key.chain(of_calendar).chain(of_tables);
+        let reads_tier = limit.capacity.quotas.reads_tier() || limit.pricing.reads_tier();
+
+        slots.any(|slot| self.is_unclear(slot))
+            || (reads_tier && self.is_tier_unclear())
+            || limit
+                .charging
+                .reports
+                .iter()
+                .chain(&limit.charging.clears)
+                .any(|reports| self.is_tested_by(reports))
+    }
+
+    fn is_tested_by(&self, matcher: &Matcher) -> bool {
+        matcher.attributes().any(|slot| self.is_unclear_to_conditions(slot))
+            || (matcher.reads_tier() && self.is_tier_unclear())
+    }
+}
+
+/// Whether the key of a limit depends on the missing half.
+fn is_in_key(half: &PartlyKnown<'_>, limit: &Limit) -> bool {
+    limit.keys.parts.iter().any(|part| match part {
+        KeyPart::Endpoint => true,
+        KeyPart::Method => matches!(half.unknown, Unknown::Method(_)),
+        KeyPart::Path => matches!(half.unknown, Unknown::Path(_)),
+        part => part.sets().into_iter().any(|set| half.is_set_uncertain(set)),
+    })
+}

@@ -1,0 +1,135 @@
+//! Writes a body whose `Content-Type` the policy sets. Customers choose the values of attributes,
+//! so those must stay text for whoever reads that type. No byte becomes more than six.
+
+use core::fmt::{self, Write};
+
+use crate::maxima::TEXT_BYTES_MAX;
+use crate::text::words::BodyType;
+
+use super::template::{
+    JsonText, Placeholder, PlaceholderValues, Placement, Template, TemplatePart,
+};
+
+/// The types in which no character begins markup, apart from those of JSON. Any other type counts
+/// as markup, because a browser may take an unknown or malformed one for HTML.
+const PLAIN_TYPES: [&str; 3] = ["text/plain", "text/csv", "text/event-stream"];
+
+/// How the values in a body are escaped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::runtime) enum Escape {
+    /// For a text that is sent as HTML or XML.
+    Markup,
+    /// For a text that is sent as JSON.
+    Json,
+    /// For JSON that is sent as HTML or XML. It stays JSON, with the same values.
+    JsonAsMarkup,
+}
+
+impl Escape {
+    /// What a body needs if it is sent as `content_type`. `None`: it is written as usual.
+    pub(in crate::runtime) fn needed(body_type: BodyType, content_type: &str) -> Option<Self> {
+        // Of a list of types, browsers take the last.
+        let is_single = !content_type.contains(',');
+        let name = content_type.split(';').next().unwrap_or_default().trim_ascii();
+        let syntax = name.split_once('/').and_then(|(_, subtype)| subtype.rsplit('+').next());
+        let is_json = is_single
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/+-._".contains(&byte))
+            && syntax.is_some_and(|syntax| syntax.eq_ignore_ascii_case("json"));
+        let is_plain =
+            is_single && PLAIN_TYPES.iter().any(|plain| plain.eq_ignore_ascii_case(name));
+
+        match body_type {
+            _ if is_plain => None,
+            BodyType::Json if is_json => None,
+            BodyType::Json => Some(Self::JsonAsMarkup),
+            BodyType::Text if is_json => Some(Self::Json),
+            BodyType::Text => Some(Self::Markup),
+        }
+    }
+
+    /// Writes a body. The policy's own words are not escaped, so a text may have tags too.
+    #[inline(never)]
+    pub(in crate::runtime) fn write_body(
+        self,
+        body: &Template,
+        values: &impl PlaceholderValues,
+        out: &mut String,
+    ) {
+        Escaped { escape: self, bytes_left: usize::MAX, out }.write_template(body, values);
+    }
+}
+
+/// Writes values with escapes.
+struct Escaped<'a> {
+    escape: Escape,
+    /// Values are cut after so many bytes, counted without their escapes.
+    bytes_left: usize,
+    out: &'a mut String,
+}
+
+impl Escaped<'_> {
+    fn write_template(&mut self, template: &Template, values: &impl PlaceholderValues) {
+        for part in &template.parts {
+            match part {
+                TemplatePart::Literal(literal) => self.out.push_str(literal),
+                TemplatePart::Value { placeholder: Placeholder::Text(index), .. }
+                    if self.escape != Escape::JsonAsMarkup =>
+                {
+                    if let Some(text) = values.text(*index) {
+                        self.write_text(text, values);
+                    }
+                }
+                TemplatePart::Value { placeholder, placement } => {
+                    let has_value = values.write(*placeholder, self).unwrap_or(false);
+                    if !has_value && *placement == Placement::JsonBare {
+                        self.out.push_str("null");
+                    }
+                }
+            }
+        }
+    }
+
+    /// Only the values of a long text are cut. Otherwise a customer could cut off a closing quote.
+    fn write_text(&mut self, text: &Template, values: &impl PlaceholderValues) {
+        let mut bytes_left = TEXT_BYTES_MAX;
+        for part in &text.parts {
+            if let TemplatePart::Literal(literal) = part {
+                bytes_left = bytes_left.saturating_sub(literal.len());
+            }
+        }
+
+        Escaped { escape: self.escape, bytes_left, out: self.out }.write_template(text, values);
+    }
+}
+
+impl Write for Escaped<'_> {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        let kept = &text[..text.floor_char_boundary(self.bytes_left)];
+        self.bytes_left = self.bytes_left.saturating_sub(text.len());
+
+        for character in kept.chars() {
+            match (self.escape, character) {
+                (Escape::Markup, _) => push_markup(character, self.out),
+                (Escape::JsonAsMarkup, '&' | '<' | '>' | '"' | '\'') => {
+                    write!(self.out, "\\u{:04x}", u32::from(character))?;
+                }
+                _ => JsonText(self.out).write_char(character)?,
+            }
+        }
+        Ok(())
+    }
+}
+
+fn push_markup(character: char, out: &mut String) {
+    match character {
+        '&' => out.push_str("&amp;"),
+        '<' => out.push_str("&lt;"),
+        '>' => out.push_str("&gt;"),
+        '"' => out.push_str("&quot;"),
+        '\'' => out.push_str("&#39;"),
+        '\t' | '\n' | '\r' => out.push(character),
+        // XML cannot have these, not even as references.
+        ..' ' | '\u{fffe}' | '\u{ffff}' => out.push(char::REPLACEMENT_CHARACTER),
+        _ => out.push(character),
+    }
+}

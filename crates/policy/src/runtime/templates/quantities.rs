@@ -1,0 +1,184 @@
+//! Writes the quantities of a limit into headers and bodies.
+//!
+//! A [`Field`] says which number of a [`Reading`] to write. If a quota is refilled in 1.25 seconds,
+//! `reset_s` is `2`, `reset_ms` is `1250`, and `reset_go` is `1.25s`.
+
+use core::fmt::{self, Write};
+
+use tollkeeper_engine::decision::Reading;
+use tollkeeper_engine::kinds::{Fill, NextUnit, UNLIMITED};
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::time::{Nanos, Now};
+
+use crate::datetime;
+use crate::text::field::{Field, Form};
+
+const NANOS_PER_MILLI: u64 = 1_000_000;
+
+const MILLIS_PER_MINUTE: u64 = 60_000;
+
+impl Field {
+    /// Writes the value. Returns `false` if there is none.
+    pub(crate) fn write(
+        self,
+        reading: &Reading,
+        now: Now,
+        out: &mut impl Write,
+    ) -> Result<bool, fmt::Error> {
+        match self {
+            Self::Limit => return write_units(Some(reading.limit()), out),
+            Self::Remaining => return write_units(Some(reading.remaining()), out),
+            Self::Used => return write_units(used(reading), out),
+            Self::Cost => write!(out, "{}", reading.cost)?,
+            Self::Rate(time) => match &reading.quota {
+                Quota::Bucket(bucket) => {
+                    let (units, window) = bucket.rate();
+                    let thousandths = u128::from(units) * u128::from(time.get()) * 1000;
+                    write_thousandths(thousandths / u128::from(window.get()), out)?;
+                }
+                _ => return Ok(false),
+            },
+            Self::Reset(form) => {
+                match reading.refilled_after().filter(|_| !is_unlimited(reading)) {
+                    Some(after) => form.write(after, now, out)?,
+                    None => return Ok(false),
+                }
+            }
+            Self::Next(form) => match reading.next_unit() {
+                NextUnit::After(after) => form.write(after, now, out)?,
+                NextUnit::All | NextUnit::Unknown => return Ok(false),
+            },
+        }
+        Ok(true)
+    }
+}
+
+fn is_unlimited(reading: &Reading) -> bool {
+    reading.limit() == UNLIMITED
+}
+
+/// An unlimited number has no value.
+fn write_units(units: Option<u64>, out: &mut impl Write) -> Result<bool, fmt::Error> {
+    let Some(units) = units.filter(|units| *units != UNLIMITED) else { return Ok(false) };
+    write!(out, "{units}")?;
+    Ok(true)
+}
+
+fn used(reading: &Reading) -> Option<u64> {
+    match reading.fill {
+        Fill::Bucket { .. } => Some(reading.limit().saturating_sub(reading.remaining())),
+        fill => fill.used(),
+    }
+}
+
+impl Form {
+    /// Writes the time that is this long after now.
+    pub(crate) fn write(self, after: Nanos, now: Now, out: &mut impl Write) -> fmt::Result {
+        let at = now.utc.after(after);
+        let millis = |nanos: u64| nanos.div_ceil(NANOS_PER_MILLI);
+
+        match self {
+            Self::Seconds => write!(out, "{}", after.as_secs_ceil()),
+            Self::Millis => write!(out, "{}", millis(after.get())),
+            Self::Decimal => write_thousandths(millis(after.get()).into(), out),
+            Self::Epoch => write!(out, "{}", at.as_secs_ceil()),
+            Self::EpochMillis => write!(out, "{}", millis(at.as_nanos())),
+            Self::EpochDecimal => write_thousandths(millis(at.as_nanos()).into(), out),
+            Self::Rfc3339 => datetime::write_rfc3339(at.as_secs_ceil(), out),
+            Self::Go => write_go(millis(after.get()), out),
+            Self::HttpDate => datetime::write_http_date(at.as_secs_ceil(), out),
+        }
+    }
+}
+
+/// Writes a duration in milliseconds as Go's `Duration.String` does.
+fn write_go(millis: u64, out: &mut impl Write) -> fmt::Result {
+    if (1..1000).contains(&millis) {
+        return write!(out, "{millis}ms");
+    }
+
+    let minutes = millis / MILLIS_PER_MINUTE;
+    let hours = minutes / 60;
+    if hours > 0 {
+        write!(out, "{hours}h")?;
+    }
+    if minutes > 0 {
+        write!(out, "{}m", minutes % 60)?;
+    }
+    write_thousandths((millis % MILLIS_PER_MINUTE).into(), out)?;
+    out.write_char('s')
+}
+
+/// Writes a number of thousandths with as many decimals as it needs: `1`, `1.25`, `0.005`.
+fn write_thousandths(thousandths: u128, out: &mut impl Write) -> fmt::Result {
+    write!(out, "{}", thousandths / 1000)?;
+    match thousandths % 1000 {
+        0 => Ok(()),
+        rest if rest % 100 == 0 => write!(out, ".{}", rest / 100),
+        rest if rest % 10 == 0 => write!(out, ".{:02}", rest / 10),
+        rest => write!(out, ".{rest:03}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tollkeeper_engine::charge::Effect;
+    use tollkeeper_engine::time::UtcTime;
+
+    use super::*;
+
+    #[test]
+    fn a_rate_is_exact_in_its_own_unit_and_never_too_high_in_others() {
+        for (units, window, shown) in [
+            (50, 1, ["50", "3000", "180000", "4320000"]),
+            (100, 60, ["1.666", "100", "6000", "144000"]),
+            (10, 86_400, ["0", "0.006", "0.416", "10"]),
+        ] {
+            let reading = Reading {
+                max_delay: Default::default(),
+                quota: Quota::bucket(units, Nanos::from_secs(window), 1).unwrap(),
+                fill: Fill::Bucket { backlog: 0 },
+                cost: 1,
+                fits: true,
+                is_drained: false,
+                effect: Effect::Enforce,
+            };
+            for (field, expected) in
+                ["rate_s", "rate_min", "rate_hour", "rate_day"].into_iter().zip(shown)
+            {
+                let mut out = String::new();
+                let field = Field::named(field).unwrap();
+                assert!(field.write(&reading, Now::default(), &mut out).unwrap());
+                assert_eq!(out, expected);
+            }
+        }
+    }
+
+    #[test]
+    fn a_date_in_a_header_is_rounded_up() {
+        let mut out = String::new();
+        let now = Now { utc: UtcTime::from_nanos(1_714_750_100_000_000_001), ..Now::default() };
+        Form::HttpDate.write(Nanos::ZERO, now, &mut out).unwrap();
+        assert_eq!(out, "Fri, 03 May 2024 15:28:21 GMT");
+    }
+
+    #[test]
+    fn durations_are_written_as_go_does() {
+        for (millis, expected) in [
+            (0, "0s"),
+            (1, "1ms"),
+            (17, "17ms"),
+            (1_000, "1s"),
+            (1_500, "1.5s"),
+            (1_050, "1.05s"),
+            (1_005, "1.005s"),
+            (360_000, "6m0s"),
+            (3_600_000, "1h0m0s"),
+            (90_061_000, "25h1m1s"),
+        ] {
+            let mut out = String::new();
+            write_go(millis, &mut out).unwrap();
+            assert_eq!(out, expected);
+        }
+    }
+}

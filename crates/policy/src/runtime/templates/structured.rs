@@ -1,0 +1,251 @@
+//! Writes limits as structured fields (RFC 9651), as the IETF's drafts on rate limit headers have
+//! them.
+
+use core::fmt::{self, Write};
+
+use tollkeeper_engine::decision::Reading;
+use tollkeeper_engine::kinds::{NextUnit, Period, UNLIMITED, gcd};
+use tollkeeper_engine::quota::Quota;
+use tollkeeper_engine::time::{Nanos, SECOND};
+
+use crate::maxima::HEADER_VALUE_BYTES_MAX;
+use crate::runtime::limit::Limit;
+use crate::text::field::Field;
+use crate::text::presets::{ItemKeys, PolicyForm};
+
+/// The largest integer of a structured field. A parser drops a whole field that has a larger one.
+/// No time in seconds comes near it.
+const INTEGER_MAX: u64 = 999_999_999_999_999;
+
+/// The most bytes before a list of the form [`PolicyForm::Envoy`]: an integer, a comma and a space.
+const BEFORE_LIST_BYTES_MAX: usize = INTEGER_MAX.ilog10() as usize + 3;
+
+/// A quota as the drafts can say it: whole units in whole seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Announced {
+    units: u64,
+    window_secs: Option<u64>,
+}
+
+impl Announced {
+    #[inline]
+    fn of(quota: &Quota) -> Self {
+        let units = quota.limit();
+        let window = match quota {
+            Quota::Bucket(bucket) => bucket.refills_in(),
+            Quota::Sliding(sliding) => sliding.window(),
+            Quota::Fixed(fixed) => fixed.window(),
+            _ => return Self { units, window_secs: window_secs(quota) },
+        };
+
+        if window.get().is_multiple_of(SECOND) || units == UNLIMITED {
+            return Self { units, window_secs: Some(window.get() / SECOND) };
+        }
+        Self::stretched(quota, window)
+    }
+
+    /// For a quota that returns within `window`, which has a fraction of a second. Rounding the
+    /// time alone would lower the rate. So this takes the next whole second at which the units are
+    /// whole too. They are then at least the quota, and so never fewer than those that remain.
+    fn stretched(quota: &Quota, window: Nanos) -> Self {
+        let (rate_units, rate_span) = match quota {
+            Quota::Bucket(bucket) => bucket.rate(),
+            _ => (quota.limit(), window),
+        };
+        let numerator = u128::from(rate_units) * u128::from(SECOND);
+        let denominator = u128::from(rate_span.get());
+
+        let step = rate_span.get() / gcd(rate_span.get(), (numerator % denominator) as u64);
+        let exact_secs = window.as_secs_ceil().next_multiple_of(step);
+        let exact_units = numerator.saturating_mul(exact_secs.into()) / denominator;
+        if exact_units.max(exact_secs.into()) <= INTEGER_MAX.into() {
+            return Self { units: exact_units as u64, window_secs: Some(exact_secs) };
+        }
+
+        let secs = window.as_secs_ceil();
+        let units = (numerator * u128::from(secs) / denominator).min(INTEGER_MAX.into());
+        Self { units: units as u64, window_secs: Some(secs) }
+    }
+}
+
+/// The units that remain if `field` names them, or else the quota. Clients find a limit in the list
+/// of policies by its quota, so that is the [`Announced`] one.
+pub(crate) fn write_units(
+    field: Field,
+    reading: &Reading,
+    out: &mut impl Write,
+) -> Result<bool, fmt::Error> {
+    let units = if field == Field::Remaining {
+        reading.remaining()
+    } else {
+        Announced::of(&reading.quota).units
+    };
+    if units != UNLIMITED {
+        write!(out, "{}", units.min(INTEGER_MAX))?;
+    }
+    Ok(units != UNLIMITED)
+}
+
+/// `"name";r=50;t=30`: the units that remain, and the seconds until there are more.
+pub(crate) fn write_item(
+    keys: ItemKeys,
+    limit: &Limit,
+    reading: &Reading,
+    out: &mut impl Write,
+) -> Result<bool, fmt::Error> {
+    if reading.remaining() == UNLIMITED {
+        return Ok(false);
+    }
+
+    write_name(limit, out)?;
+    write!(out, ";{}={}", char::from(keys.units), reading.remaining().min(INTEGER_MAX))?;
+    if let NextUnit::After(after) = reading.next_unit() {
+        write!(out, ";{}={}", char::from(keys.seconds), after.as_secs_ceil())?;
+    }
+    Ok(true)
+}
+
+/// A list of all limits that have a window, or that limit concurrent requests. It ends before the
+/// first one that does not fit a header, because a list that is cut within an item is invalid.
+pub(crate) fn write_policies<'a>(
+    form: PolicyForm,
+    limits: impl Iterator<Item = (&'a Limit, &'a Reading)>,
+    out: &mut impl Write,
+) -> Result<bool, fmt::Error> {
+    let mut any = false;
+    let mut length = Length(if form == PolicyForm::Envoy { BEFORE_LIST_BYTES_MAX } else { 0 });
+
+    for (limit, reading) in limits {
+        let Announced { units, window_secs } = Announced::of(&reading.quota);
+        let is_concurrent =
+            matches!(reading.quota, Quota::Concurrent(_)) && form == PolicyForm::Named;
+        if units == UNLIMITED || (window_secs.is_none() && !is_concurrent) {
+            continue;
+        }
+
+        let item = PolicyItem {
+            limit,
+            quota: units.min(INTEGER_MAX),
+            window_secs,
+            is_concurrent,
+            follows_another: any,
+        };
+        item.write(form, &mut length)?;
+        if length.0 > HEADER_VALUE_BYTES_MAX {
+            break;
+        }
+
+        item.write(form, out)?;
+        any = true;
+    }
+    Ok(any)
+}
+
+/// One limit in a list of policies.
+struct PolicyItem<'a> {
+    limit: &'a Limit,
+    quota: u64,
+    window_secs: Option<u64>,
+    is_concurrent: bool,
+    follows_another: bool,
+}
+
+impl PolicyItem<'_> {
+    fn write(&self, form: PolicyForm, mut out: &mut dyn Write) -> fmt::Result {
+        if self.follows_another {
+            out.write_str(", ")?;
+        }
+
+        match form {
+            PolicyForm::Named => {
+                write_name(self.limit, &mut out)?;
+                write!(out, ";q={}", self.quota)?;
+            }
+            PolicyForm::Plain | PolicyForm::Envoy => write!(out, "{}", self.quota)?,
+        }
+
+        if let Some(window) = self.window_secs {
+            write!(out, ";w={window}")?;
+        }
+        if self.is_concurrent {
+            out.write_str(";qu=\"concurrent-requests\"")?;
+        }
+        if form == PolicyForm::Envoy {
+            out.write_str(";name=")?;
+            write_name(self.limit, &mut out)?;
+        }
+        Ok(())
+    }
+}
+
+/// Counts the bytes that are written.
+struct Length(usize);
+
+impl Write for Length {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        self.0 += text.len();
+        Ok(())
+    }
+}
+
+/// Names contain nothing that needs an escape.
+fn write_name(limit: &Limit, out: &mut impl Write) -> fmt::Result {
+    match &*limit.window {
+        "" => write!(out, "\"{}\"", limit.name),
+        window => write!(out, "\"{}.{window}\"", limit.name),
+    }
+}
+
+/// The seconds in which the whole quota returns, rounded up. For a bucket it is the time from empty
+/// to refilled, for a calendar month 30 days, for a quarter 90, and for a year 365.
+pub fn window_secs(quota: &Quota) -> Option<u64> {
+    const DAY: u64 = 86_400;
+
+    match quota {
+        Quota::Bucket(bucket) => Some(bucket.refills_in().as_secs_ceil()),
+        Quota::Sliding(sliding) => Some(sliding.window().as_secs_ceil()),
+        Quota::Fixed(fixed) => Some(fixed.window().as_secs_ceil()),
+        Quota::Calendar(calendar) => Some(match calendar.period() {
+            Period::Day => DAY,
+            Period::Week => 7 * DAY,
+            Period::Month => 30 * DAY,
+            Period::Quarter => 90 * DAY,
+            Period::Year => 365 * DAY,
+        }),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tollkeeper_engine::quota::Align;
+
+    use super::*;
+
+    #[test]
+    fn the_announced_rate_is_exact_in_the_shortest_window_that_holds_the_quota() {
+        for units in [1, 2, 3, 7, 90, 100, 1_001, 250_000] {
+            for millis in [1, 100, 333, 1_000, 1_500, 60_000, 3_600_000] {
+                let window = Nanos::from_millis(millis);
+                let buckets = [1, 5, 10, 150].map(|burst| Quota::bucket(units, window, burst));
+                let windows =
+                    [Quota::sliding(units, window), Quota::fixed(units, window, Align::Clock)];
+
+                for quota in buckets.into_iter().chain(windows).map(Result::unwrap) {
+                    let mut long_enough = (quota.limit() * millis).div_ceil(units * 1000)..;
+                    let secs =
+                        long_enough.find(|secs| (secs * 1000 * units).is_multiple_of(millis));
+                    let units = secs.unwrap() * 1000 * units / millis;
+                    assert_eq!(Announced::of(&quota), Announced { units, window_secs: secs });
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_rate_whose_exact_numbers_are_too_large_is_rounded_down() {
+        let quota = Quota::bucket(2_000_000_000_000_001, Nanos::from_secs(100), 1).unwrap();
+        let expected = Announced { units: 20_000_000_000_000, window_secs: Some(1) };
+        assert_eq!(Announced::of(&quota), expected);
+    }
+}
