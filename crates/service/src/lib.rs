@@ -95,16 +95,16 @@ pub use observe::denial_log::{
 pub use observe::notices::{Notice, NoticeCounts, Notices};
 pub use observe::unserved::{LEFT_EARLY, Unserved, UnservedCause, UnservedLine};
 pub use operator::audit_text::perhaps;
+pub use operator::billing::credits::Rehearsal;
+pub use operator::billing::erasure::{EraseError, ErasedTotals};
+pub use operator::billing::orphans::{OrphanedBalances, check_balances};
 pub use operator::change_queue::{
     ChangeBatch, ChangeLock, ChangeQueue, NoCapacity, NotSaved, PendingSave,
 };
-pub use operator::credits::Rehearsal;
 pub use operator::emergency::{Emergencies, EmergencyError};
-pub use operator::erasure::{EraseError, ErasedTotals};
 pub use operator::for_tests::ForTestsError;
 pub use operator::growth::{CapacityError, Growth};
 pub use operator::legacy::NeedsUpgrade;
-pub use operator::orphans::{OrphanedBalances, check_balances};
 pub use operator::policies::{PreparedPolicy, Reloads, ReplaceError};
 pub use operator::record_rules::RecordError;
 pub use operator::records::{ChangeError, InvalidChange, OperatorState};

@@ -37,7 +37,7 @@ use tollkeeper_engine::totals::{Cause, Gap, Span, Window, is_billed, seconds_of}
 
 use crate::{Consensus, Core, LoadedPolicy};
 
-use super::names::name_totals;
+use super::billing::names::name_totals;
 use super::request::ItemView;
 
 /// A request whose caller got an answer that is not the log's.

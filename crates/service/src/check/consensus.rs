@@ -36,9 +36,9 @@ use tollkeeper_engine::totals::{NOTES_BYTES_MAX, seconds_of};
 
 use crate::{Core, GroupReply, LoadedPolicy, Service};
 
+use super::billing::mode_gaps::encode_skipped_gaps;
+use super::billing::names::{introduce, lacks_name};
 use super::corrections::Overtaken;
-use super::mode_gaps::encode_skipped_gaps;
-use super::names::{introduce, lacks_name};
 use super::problem::Problem;
 use super::relay::Relayed;
 use super::request::policy_change::{may_change, reject_submitted, resolve_again};

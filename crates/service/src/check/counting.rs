@@ -14,9 +14,9 @@ use crate::observe::activity::Recorder;
 use crate::observe::denial_log::{Cause, DueDenial};
 use crate::{LoadedPolicy, Problem};
 
-use super::booked_notices::{booked_reading, notify_of_settlement};
+use super::billing::booked_notices::{booked_reading, notify_of_settlement};
 use super::decide::Decider;
-use super::request::{Item, ItemView, Operation, WithRequest, describe_change};
+use super::request::{Charged, Item, ItemView, Operation, WithRequest, describe_change};
 
 /// Leads to the request that a charge was made from.
 #[derive(Clone, Copy)]
@@ -24,15 +24,6 @@ struct ChargeSource<'a> {
     with_request: WithRequest<'a>,
     /// The charge's position among those of its check.
     position: usize,
-}
-
-/// The charges of a check or a report that was performed.
-#[derive(Clone, Copy)]
-pub(super) struct Charged<'a> {
-    pub(super) handle: &'a Handle,
-    pub(super) charges: &'a [Charge],
-    pub(super) readings: &'a [Reading],
-    pub(super) with_request: WithRequest<'a>,
 }
 
 /// A charge that does not fit.

@@ -23,10 +23,11 @@ use crate::observe::activity::Recorder;
 use crate::observe::denial_spans::DenialRecorder;
 use crate::{Problem, Service, ShownToken};
 
+use super::billing::mode_gaps::note_unbilled;
+use super::billing::names::{is_account_in_need, is_for_account, lacks_name};
+use super::billing::totals::complete_totals;
 use super::gate::Gate;
 use super::local::Fallback;
-use super::mode_gaps::note_unbilled;
-use super::names::{is_account_in_need, is_for_account, lacks_name};
 use super::request::{Intent, ItemStage, Operation, Owner, RefusedItem, Requests, ServiceView};
 use super::way::takes_own_table;
 
@@ -159,7 +160,8 @@ impl Decider {
                 }
                 self.count(requests.item(index), outcome, view.loaded);
                 if self.service.state.totals().is_in_use() {
-                    self.complete_totals(requests.item(index), outcome, view.loaded);
+                    let item = requests.item(index);
+                    complete_totals(&self.service, &mut self.scratch, item, outcome, view.loaded);
                 }
             }
             Err(problem) => {

@@ -17,9 +17,10 @@ use tollkeeper_engine::table::{Lookahead, Stamp};
 use tollkeeper_engine::time::Now;
 use tollkeeper_policy::{Context, Handle, Request, SingleLimit};
 
-use super::counting::{Charged, label};
+use super::billing::totals::add_direct_to_totals;
+use super::counting::label;
 use super::decide::Decider;
-use super::request::{ServiceView, WithRequest};
+use super::request::{Charged, ServiceView, WithRequest};
 
 /// The direct checks of one read. They must be decided in the order in which they were added.
 #[derive(Default)]
@@ -180,7 +181,9 @@ impl Decider {
                 let charged =
                     Charged { handle, charges, readings: from_ref(reading), with_request };
                 if handle.limits().has_totals() {
-                    self.add_direct_to_totals(
+                    add_direct_to_totals(
+                        &self.service,
+                        &self.gate,
                         charged,
                         limits,
                         &decision_of(reading, now),
@@ -195,7 +198,14 @@ impl Decider {
         let decision = view.pinned.check(charges, stamp, readings).ok()?;
         let charged = Charged { handle, charges, readings, with_request };
         if handle.limits().has_totals() {
-            self.add_direct_to_totals(charged, limits, &decision, view.loaded);
+            add_direct_to_totals(
+                &self.service,
+                &self.gate,
+                charged,
+                limits,
+                &decision,
+                view.loaded,
+            );
         }
         take(self.finish_direct(charged, limits, &decision, view));
         Some(())

@@ -25,10 +25,10 @@ use tollkeeper_policy::{Handle, WhenUnavailable};
 use crate::{Core, Emergencies, LoadedPolicy};
 
 use super::answered::{Answered, is_charged_by_checks};
+use super::billing::standing::Leave;
 use super::local_state::LocalState;
 use super::problem::Problem;
 use super::request::{Attempt, ItemStage, ItemView, Operation, Requests, ServiceView};
-use super::standing::Leave;
 
 /// What answers a request that got no exact decision.
 #[derive(Clone, Copy, Debug)]

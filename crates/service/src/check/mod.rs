@@ -21,6 +21,8 @@
 //! (`batch.rs`), which does steps 2 and 3 in one call. It can also park the answer to a delayed
 //! request (`parking.rs`).
 //!
+//! Usage totals and other billing code are in `billing/`.
+//!
 //! Commands and scripts of Redis limiters have no policy, and go to the store
 //! (`redis_requests.rs`). `redis.rs` counts them.
 
@@ -39,15 +41,10 @@ mod local;
 mod local_state;
 
 mod answered;
-mod booked_notices;
 
 mod corrections;
 
 mod arrears;
-
-mod standing;
-
-mod absences;
 
 pub(super) mod retries;
 
@@ -67,11 +64,7 @@ pub(super) mod problem;
 
 mod gate;
 
-mod totals;
-
-mod names;
-
-mod mode_gaps;
+mod billing;
 
 mod denial_spans;
 
@@ -98,11 +91,11 @@ use local_state::LocalState;
 use parking_slots::ParkingSlots;
 use wrong_tokens::WrongTokens;
 
-pub use absences::Absences;
 pub use arrears::{Arrears, keep_correcting};
+pub use billing::absences::Absences;
+pub use billing::standing::Standings;
 pub use local::LocalAnswers;
 pub use retries::Retries;
-pub use standing::Standings;
 
 /// What the service keeps for checks, besides the state.
 pub(super) struct CheckPart {
@@ -117,8 +110,8 @@ pub(super) struct CheckPart {
     id_space: KeySpace,
     id_lifetimes: OnceLock<IdLifetimes>,
     /// The members that this node missed at its last look.
-    missed: Mutex<BTreeMap<u64, absences::Missed>>,
-    leave: standing::Leave,
+    missed: Mutex<BTreeMap<u64, billing::absences::Missed>>,
+    leave: billing::standing::Leave,
 }
 
 impl CheckPart {
@@ -132,7 +125,7 @@ impl CheckPart {
             id_space: KeySpace::derive(seed, [&b"request id"[..]]),
             id_lifetimes: OnceLock::new(),
             missed: Mutex::default(),
-            leave: standing::Leave::default(),
+            leave: billing::standing::Leave::default(),
         }
     }
 }

@@ -6,6 +6,13 @@
 //!
 //! An item keeps the values that it was asked with. So the frontend parses bytes once, and if the
 //! policy changes while the item waits for the cluster, the service can resolve it again.
+//!
+//! # Reservations
+//!
+//! Items about [reservations]. A new reservation is a check with a [`Step`] attached. So it is
+//! resolved, counted and answered like any other check.
+//!
+//! [reservations]: tollkeeper_engine::reservation
 
 mod inputs;
 
@@ -22,11 +29,10 @@ mod outcome;
 mod no_capacity;
 
 mod amendment;
+
 mod change;
 
 mod fingerprint;
-
-mod reservation;
 
 mod confinement;
 
@@ -34,18 +40,20 @@ mod stated_rate;
 
 use core::ops::Range;
 use core::pin::Pin;
+use std::sync::Arc;
 
 use tokio::time::Sleep;
 use tollkeeper_engine::charge::{Amend, Charge};
-use tollkeeper_engine::decision::Reading;
-use tollkeeper_engine::group::{Command, Group, Outcomes};
+use tollkeeper_engine::decision::{Reading, Refusal};
+use tollkeeper_engine::group::{self, Command, Group, Operands, Outcomes};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::kinds::CounterStorage;
 use tollkeeper_engine::memory::Recall;
 use tollkeeper_engine::permit::PermitId;
-use tollkeeper_engine::reservation::Step;
+use tollkeeper_engine::reservation::{METERS_MAX, Step};
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::state::State;
+use tollkeeper_engine::table::{Pinned, Stamp};
 use tollkeeper_engine::time::{Nanos, Now, Timestamp};
 use tollkeeper_engine::turn::MaxDelay;
 use tollkeeper_policy::{Handle, Request, RequestPart, Resolved, SingleLimit};
@@ -53,7 +61,7 @@ use tollkeeper_policy::{Handle, Request, RequestPart, Resolved, SingleLimit};
 use crate::operator::change_queue::PendingSave;
 use crate::{Author, Problem};
 
-use confinement::Confinement;
+use confinement::{ConfinedItem, Confinement};
 use inputs::{Inputs, StoredPart, ValueRange};
 use no_capacity::PrivateCharges;
 
@@ -281,6 +289,15 @@ pub(super) enum ItemStage {
     Failed(Problem),
 }
 
+/// The charges of a check or a report that was performed.
+#[derive(Clone, Copy)]
+pub(super) struct Charged<'a> {
+    pub(super) handle: &'a Handle,
+    pub(super) charges: &'a [Charge],
+    pub(super) readings: &'a [Reading],
+    pub(super) with_request: WithRequest<'a>,
+}
+
 impl Requests {
     /// Removes all items. Their memory is reused.
     pub fn clear(&mut self) {
@@ -479,6 +496,98 @@ impl Requests {
             step: None,
         });
         self.items.len() - 1
+    }
+
+    /// Adds a check whose costs are estimates. `at_least` has, for each meter, the least that the
+    /// client accepts. A meter without an entry there is reserved whole or not at all.
+    pub fn reserve(
+        &mut self,
+        handle: &Handle,
+        request: &Request<'_>,
+        at_least: &[u64],
+        lease: Option<Nanos>,
+        id: Option<RequestId>,
+    ) -> usize {
+        let (step, costs) = handle.meters().begin_reservation(request.costs, at_least, lease);
+        let intent = id.map_or(Intent::Charge, Intent::ChargeOnce);
+        let index = self.check(handle, &Request { costs: &costs, ..*request }, intent);
+        self.with_step(index, step)
+    }
+
+    /// Prolongs, settles or cancels a reservation.
+    pub fn follow_up(&mut self, step: Step) -> usize {
+        let index = self.push(Operation::FollowUp);
+        if let Step::Prolong { totals: amounts, .. } | Step::Settle { amounts, .. } = &step
+            && amounts.len() > METERS_MAX
+        {
+            // No reservation has this many meters, and no node could read the step from the log.
+            let problem = Problem::Refused(Refusal::UnknownMeter);
+            self.items[index].stage = ItemStage::Rejected(problem);
+        }
+        self.with_step(index, step)
+    }
+
+    fn with_step(&mut self, index: usize, step: Step) -> usize {
+        self.items[index].step = Some(self.steps.len() as u32);
+        self.steps.push(step);
+        index
+    }
+
+    /// Lets the last item change a reservation or permit only if that belongs to one of these APIs.
+    pub fn confine_last(&mut self, apis: &Arc<[Box<str>]>) {
+        if let Some(index) = self.items.len().checked_sub(1) {
+            self.confinement.items.push(ConfinedItem { index, apis: Arc::clone(apis) });
+        }
+    }
+
+    /// Ends a group with a probe in place of an item. If the probe fails, so does the item.
+    pub(crate) fn push_probe(&mut self, index: usize, group: &mut Group) {
+        self.items[index].stage = ItemStage::Submitted(group.commands.len());
+        // An id of zeros names a permit that counts in no limit, so releasing it changes nothing.
+        group.push(Command::Release(PermitId([0; 16])), Operands::default());
+        self.confinement.probing = Some(index);
+        self.submission.has_more = true;
+    }
+
+    /// Lets an item go with the next group, if its probe was performed.
+    #[inline]
+    fn end_probe(&mut self) {
+        if let Some(index) = self.confinement.probing.take()
+            && let ItemStage::Performed(_) = self.items[index].stage
+        {
+            self.items[index].stage = ItemStage::New;
+            self.confinement.has_probed = true;
+        }
+    }
+
+    /// Forgets a probe whose group was stale.
+    fn cancel_probe(&mut self) {
+        self.confinement.probing = None;
+    }
+
+    /// Sets who sends these requests. Without an author, the audit log omits their changes.
+    pub fn set_author(&mut self, author: Author) {
+        self.changes.author = Some(author);
+    }
+
+    /// Reads the counters that an item is about to change, if the audit log needs them. In a
+    /// cluster, they come from this node's table, which may lag.
+    pub(crate) fn note_before<F: FnMut() -> Now>(
+        &mut self,
+        index: usize,
+        pinned: &Pinned<'_>,
+        stamp: &mut Stamp<F>,
+    ) {
+        if self.item(index).author_of().is_none() {
+            return;
+        }
+
+        let mut readings = Vec::new();
+        let charges = self.items[index].charges.clone();
+        if let Ok(decision) = pinned.peek(&self.charges[charges], stamp, &mut readings) {
+            self.changes.before.push((index, self.outcomes.list.len()));
+            self.outcomes.push(group::Outcome::Decided(decision), &readings);
+        }
     }
 }
 

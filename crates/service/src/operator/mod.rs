@@ -12,7 +12,7 @@
 //!
 //! Operators also set emergency answers (`emergency.rs`), repair the clock (`clock_repair.rs`),
 //! forgive write-offs (`write_offs.rs`), and ask for snapshots (`snapshots.rs`). Sellers grant
-//! prepaid credits (`credits.rs`), and hear when those run low (`low_balances.rs`).
+//! prepaid credits (`billing/credits.rs`), and hear when those run low (`billing/low_balances.rs`).
 //!
 //! [records]: crate::operator::Records
 
@@ -40,21 +40,15 @@ mod reuse;
 
 pub(super) mod change_queue;
 
-pub(super) mod credits;
+pub(super) mod billing;
 
 mod order_text;
-
-pub(super) mod orphans;
-
-mod low_balances;
 
 pub(super) mod emergency;
 
 mod clock_repair;
 
 pub(super) mod write_offs;
-
-pub(super) mod erasure;
 
 pub(super) mod for_tests;
 
@@ -70,12 +64,12 @@ use super::{
     ChangeQueue, ChangeReply, Emergencies, LoadedPolicy, Reloads, RequestSnapshot, Service,
 };
 
+pub use billing::credits::Orders;
+pub use billing::erasure::Eraser;
+pub use billing::low_balances::LowBalances;
 pub use bulk_rows::BulkRows;
 pub use clock_repair::{WallTime, repair_clock};
-pub use credits::Orders;
-pub use erasure::Eraser;
 pub use for_tests::TestControls;
-pub use low_balances::LowBalances;
 pub use policies::Policies;
 pub use records::Records;
 pub use snapshots::Snapshots;
@@ -90,7 +84,7 @@ pub(super) struct OperatorPart {
     change_queue: ChangeQueue,
     reloads: Reloads,
     emergencies: Emergencies,
-    low_balances: low_balances::FallQueue,
+    low_balances: billing::low_balances::FallQueue,
     /// Set if the node has a data directory.
     snapshots: OnceLock<RequestSnapshot>,
     /// Set on a node that runs alone.
@@ -124,7 +118,7 @@ impl OperatorPart {
             reloads: Reloads::default(),
             change_queue: ChangeQueue::default(),
             emergencies: Emergencies::default(),
-            low_balances: low_balances::FallQueue::default(),
+            low_balances: billing::low_balances::FallQueue::default(),
             snapshots: OnceLock::new(),
             apply_policy: OnceLock::new(),
         })

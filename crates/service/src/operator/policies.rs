@@ -23,7 +23,7 @@ use crate::{
     AuditLog, ChangeReply, ClusterError, Core, LoadedPolicy, cap_limits, keep_totals, lock,
 };
 
-use super::orphans::{OrphanedBalances, check_balances};
+use super::billing::orphans::{OrphanedBalances, check_balances};
 use super::{ApplyPolicy, OperatorPart};
 
 /// A policy with overrides that are compiled for it, ready to be put in force.

@@ -5,47 +5,17 @@
 use tollkeeper_engine::adjustment::Adjusted;
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::decision::Reading;
-use tollkeeper_engine::group;
 use tollkeeper_engine::kinds::CounterStorage;
-use tollkeeper_engine::table::{Pinned, Stamp};
-use tollkeeper_engine::time::Now;
 use tollkeeper_policy::{Handle, Limit, SlotUse, printable_quoted, short_hash};
 
 use crate::observe::audit::ChangeText;
 use crate::{Author, LoadedPolicy};
 
 use super::inputs::{Inputs, with_values};
-use super::{ItemStage, ItemView, Operation, Requests};
+use super::{ItemStage, ItemView, Operation};
 
 /// The most bytes of an attribute's value that the audit log shows.
 const VALUE_BYTES_MAX: usize = 128;
-
-impl Requests {
-    /// Sets who sends these requests. Without an author, the audit log omits their changes.
-    pub fn set_author(&mut self, author: Author) {
-        self.changes.author = Some(author);
-    }
-
-    /// Reads the counters that an item is about to change, if the audit log needs them. In a
-    /// cluster, they come from this node's table, which may lag.
-    pub(crate) fn note_before<F: FnMut() -> Now>(
-        &mut self,
-        index: usize,
-        pinned: &Pinned<'_>,
-        stamp: &mut Stamp<F>,
-    ) {
-        if self.item(index).author_of().is_none() {
-            return;
-        }
-
-        let mut readings = Vec::new();
-        let charges = self.items[index].charges.clone();
-        if let Ok(decision) = pinned.peek(&self.charges[charges], stamp, &mut readings) {
-            self.changes.before.push((index, self.outcomes.list.len()));
-            self.outcomes.push(group::Outcome::Decided(decision), &readings);
-        }
-    }
-}
 
 impl<'a> ItemView<'a> {
     /// What an adjustment has changed on each limit. For a repeat, it is what its first try has

@@ -8,27 +8,26 @@
 use std::sync::Arc;
 
 use tollkeeper_engine::charge::{Charge, LimitId};
-use tollkeeper_engine::group::{Command, Group, Operands};
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::reservation::{ReservationId, Step};
 use tollkeeper_engine::state::State;
 
-use super::{ItemStage, ItemView, Requests, ServiceView};
+use super::{ItemView, ServiceView};
 
 /// The items whose client may use only some APIs.
 #[derive(Default)]
 pub(super) struct Confinement {
     /// In the order of the items.
-    items: Vec<ConfinedItem>,
+    pub(super) items: Vec<ConfinedItem>,
     /// The item in whose place a probe was submitted.
-    probing: Option<usize>,
+    pub(super) probing: Option<usize>,
     /// Whether this node has applied a probe since the items arrived.
-    has_probed: bool,
+    pub(super) has_probed: bool,
 }
 
-struct ConfinedItem {
-    index: usize,
-    apis: Arc<[Box<str>]>,
+pub(super) struct ConfinedItem {
+    pub(super) index: usize,
+    pub(super) apis: Arc<[Box<str>]>,
 }
 
 /// Whose reservation or permit an item names. If the limits of one id have different owners, the
@@ -51,40 +50,6 @@ impl Confinement {
             self.probing = None;
             self.has_probed = false;
         }
-    }
-}
-
-impl Requests {
-    /// Lets the last item change a reservation or permit only if that belongs to one of these APIs.
-    pub fn confine_last(&mut self, apis: &Arc<[Box<str>]>) {
-        if let Some(index) = self.items.len().checked_sub(1) {
-            self.confinement.items.push(ConfinedItem { index, apis: Arc::clone(apis) });
-        }
-    }
-
-    /// Ends a group with a probe in place of an item. If the probe fails, so does the item.
-    pub(crate) fn push_probe(&mut self, index: usize, group: &mut Group) {
-        self.items[index].stage = ItemStage::Submitted(group.commands.len());
-        // An id of zeros names a permit that counts in no limit, so releasing it changes nothing.
-        group.push(Command::Release(PermitId([0; 16])), Operands::default());
-        self.confinement.probing = Some(index);
-        self.submission.has_more = true;
-    }
-
-    /// Lets an item go with the next group, if its probe was performed.
-    #[inline]
-    pub(super) fn end_probe(&mut self) {
-        if let Some(index) = self.confinement.probing.take()
-            && let ItemStage::Performed(_) = self.items[index].stage
-        {
-            self.items[index].stage = ItemStage::New;
-            self.confinement.has_probed = true;
-        }
-    }
-
-    /// Forgets a probe whose group was stale.
-    pub(super) fn cancel_probe(&mut self) {
-        self.confinement.probing = None;
     }
 }
 

@@ -15,7 +15,7 @@
 //! [private counter]: crate::check::LocalAnswers
 
 use tollkeeper_engine::charge::{Amend, Charge, Effect, LimitId};
-use tollkeeper_engine::decision::{Reading, Verdict, binding};
+use tollkeeper_engine::decision::{Reading, Verdict};
 use tollkeeper_engine::kinds::CounterStorage;
 use tollkeeper_engine::local::{Admission, Counting, Local};
 use tollkeeper_engine::quota::Quota;
@@ -43,11 +43,11 @@ struct LackingCharge {
 /// Charges of an item that private counters have admitted, because the table has no capacity for
 /// them.
 pub(super) struct PrivateCharges {
-    item: usize,
+    pub(super) item: usize,
     /// The reading of each charge, with its position among the item's charges.
-    readings: Vec<(usize, Reading)>,
-    delay: Nanos,
-    admission: Admission,
+    pub(super) readings: Vec<(usize, Reading)>,
+    pub(super) delay: Nanos,
+    pub(super) admission: Admission,
 }
 
 /// An item that the engine has refused for lack of capacity.
@@ -256,41 +256,6 @@ impl<'a> RefusedItem<'a> {
             }
         }
         if absent.is_empty() { suspected } else { absent }
-    }
-}
-
-impl Requests {
-    /// Whether private counters have admitted charges of an item.
-    #[inline]
-    pub(crate) fn has_private(&self, index: usize) -> bool {
-        self.private.iter().any(|private| private.item == index)
-    }
-
-    /// Puts the readings of private counters into an item's outcome, unless that is a denial.
-    /// Returns false only for a denial: an outcome without a decision, such as a report's, passes.
-    pub(crate) fn show_private(&mut self, index: usize, outcome: usize) -> bool {
-        let Some((decision, readings)) = self.outcomes.decided_mut(outcome) else { return true };
-        if decision.verdict == Verdict::Deny {
-            return false;
-        }
-
-        for private in self.private.iter().filter(|private| private.item == index) {
-            for (position, reading) in &private.readings {
-                if let Some(shown) = readings.get_mut(*position) {
-                    *shown = *reading;
-                }
-            }
-            decision.delay = decision.delay.max(private.delay);
-        }
-        decision.binding = binding(Verdict::Allow, readings);
-        true
-    }
-
-    /// Takes what private counters have admitted for an item.
-    pub(crate) fn take_private(&mut self, index: usize) -> impl Iterator<Item = Admission> {
-        self.private
-            .extract_if(.., move |private| private.item == index)
-            .map(|private| private.admission)
     }
 }
 

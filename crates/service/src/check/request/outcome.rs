@@ -4,8 +4,9 @@
 //! [items]: crate::ItemView
 
 use tollkeeper_engine::charge::Amend;
-use tollkeeper_engine::decision::{Decision, Reading, Verdict};
+use tollkeeper_engine::decision::{Decision, Reading, Verdict, binding};
 use tollkeeper_engine::group::{self, AppliedGroup, Undecided};
+use tollkeeper_engine::local::Admission;
 use tollkeeper_engine::quota::QuotaError;
 use tollkeeper_engine::reservation::Receipt;
 use tollkeeper_engine::time::{Nanos, Now};
@@ -325,5 +326,38 @@ impl Requests {
             }
             _ => &[],
         }
+    }
+
+    /// Whether private counters have admitted charges of an item.
+    #[inline]
+    pub(crate) fn has_private(&self, index: usize) -> bool {
+        self.private.iter().any(|private| private.item == index)
+    }
+
+    /// Puts the readings of private counters into an item's outcome, unless that is a denial.
+    /// Returns false only for a denial: an outcome without a decision, such as a report's, passes.
+    pub(crate) fn show_private(&mut self, index: usize, outcome: usize) -> bool {
+        let Some((decision, readings)) = self.outcomes.decided_mut(outcome) else { return true };
+        if decision.verdict == Verdict::Deny {
+            return false;
+        }
+
+        for private in self.private.iter().filter(|private| private.item == index) {
+            for (position, reading) in &private.readings {
+                if let Some(shown) = readings.get_mut(*position) {
+                    *shown = *reading;
+                }
+            }
+            decision.delay = decision.delay.max(private.delay);
+        }
+        decision.binding = binding(Verdict::Allow, readings);
+        true
+    }
+
+    /// Takes what private counters have admitted for an item.
+    pub(crate) fn take_private(&mut self, index: usize) -> impl Iterator<Item = Admission> {
+        self.private
+            .extract_if(.., move |private| private.item == index)
+            .map(|private| private.admission)
     }
 }

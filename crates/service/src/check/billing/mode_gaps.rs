@@ -9,17 +9,17 @@ use tollkeeper_engine::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
 use tollkeeper_policy::{Limit, Scratch};
 
 use crate::LoadedPolicy;
+use crate::check::arrears::Arrears;
+use crate::check::request::{ItemView, Operation};
 
-use super::arrears::Arrears;
 use super::names::Namer;
-use super::request::{ItemView, Operation};
 
 /// A gap that a limit's mode causes is widened to a multiple of this, so that few requests need a
 /// note. A request at second 130 gives the gap from 120 to 179.
 const GAP_STEP_SECS: u32 = 60;
 
 #[cold]
-pub(super) fn note_blocked_past_use(
+pub(in crate::check) fn note_blocked_past_use(
     arrears: Arrears<'_>,
     namer: &Namer<'_>,
     position: usize,
@@ -41,7 +41,7 @@ pub(super) fn note_blocked_past_use(
 
 /// Gives a gap to the total of the charge at this position, and to those of its chain.
 #[cold]
-pub(super) fn note_beyond_shadow(
+pub(in crate::check) fn note_beyond_shadow(
     arrears: Arrears<'_>,
     namer: &Namer<'_>,
     position: usize,
@@ -60,7 +60,7 @@ pub(super) fn note_beyond_shadow(
 /// Gives a gap to the totals that a served item would have reached if their limits were not
 /// off.
 #[inline]
-pub(super) fn note_unbilled(
+pub(in crate::check) fn note_unbilled(
     arrears: Arrears<'_>,
     item: ItemView<'_>,
     loaded: &LoadedPolicy,
@@ -94,7 +94,7 @@ pub(super) fn note_unbilled(
 /// Appends the gaps of a report to the notes of the report's own log entry, so that no crash can
 /// keep the report and lose the gaps.
 #[cold]
-pub(super) fn encode_skipped_gaps(
+pub(in crate::check) fn encode_skipped_gaps(
     item: ItemView<'_>,
     loaded: &LoadedPolicy,
     totals: &Totals,
@@ -109,7 +109,7 @@ pub(super) fn encode_skipped_gaps(
 
 /// Emits a gap for each total that a report has skipped.
 #[cold]
-pub(super) fn emit_skipped_gaps(
+pub(in crate::check) fn emit_skipped_gaps(
     item: ItemView<'_>,
     loaded: &LoadedPolicy,
     totals: &Totals,

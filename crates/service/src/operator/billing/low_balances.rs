@@ -18,7 +18,7 @@ const KEPT_FOR_SECS: u32 = 30;
 
 /// The falls that this node has not sent. Its lock comes after that of the credits.
 #[derive(Default)]
-pub(super) struct FallQueue(Mutex<UnsentFalls>);
+pub(in crate::operator) struct FallQueue(Mutex<UnsentFalls>);
 
 #[derive(Default)]
 struct UnsentFalls {
@@ -32,13 +32,17 @@ struct UnsentFalls {
 
 impl FallQueue {
     /// Takes the falls that the credits have found.
-    pub(super) fn collect(&self, credits: &mut Credits) {
+    pub(in crate::operator) fn collect(&self, credits: &mut Credits) {
         self.add(credits.take_falls(), credits.falls_max());
     }
 
     /// Takes only the falls of balances that are still low. In an import, a customer's first grant
     /// may be used up and the next one unused.
-    pub(super) fn collect_lasting(&self, credits: &mut Credits, levels: &BTreeMap<SeriesId, u64>) {
+    pub(in crate::operator) fn collect_lasting(
+        &self,
+        credits: &mut Credits,
+        levels: &BTreeMap<SeriesId, u64>,
+    ) {
         let mut falls = credits.take_falls();
         falls.all.retain(|fall| match (credits.balance(fall.key), levels.get(&fall.series)) {
             (Some(balance), Some(level)) => balance.running(fall.at).balance <= level.cast_signed(),
@@ -60,8 +64,8 @@ impl FallQueue {
 /// Hands out the falls for which this node must send notices.
 #[derive(Clone, Copy)]
 pub struct LowBalances<'a> {
-    pub(super) core: &'a Core,
-    pub(super) queue: &'a FallQueue,
+    pub(in crate::operator) core: &'a Core,
+    pub(in crate::operator) queue: &'a FallQueue,
 }
 
 impl LowBalances<'_> {

@@ -12,7 +12,7 @@ use tollkeeper_policy::{Limit, Subject};
 use crate::{Core, LoadedPolicy, Notices};
 
 /// The reading of an answer, without the held units that it counts as used.
-pub(super) fn booked_reading(
+pub(in crate::check) fn booked_reading(
     state: &State,
     limit: &Limit,
     charge: &Charge,
@@ -31,7 +31,7 @@ pub(super) fn booked_reading(
 
 /// Queues the notices that a settlement has made due. It brings no attributes, so the customer
 /// has the name that the totals have.
-pub(super) fn notify_of_settlement(
+pub(in crate::check) fn notify_of_settlement(
     core: &Core,
     notices: &Notices,
     receipt: &Receipt,

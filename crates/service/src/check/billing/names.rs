@@ -20,21 +20,20 @@ use tollkeeper_engine::totals::{Note, has_capacity_everywhere};
 use tollkeeper_policy::{Handle, Limit, Scratch};
 
 use crate::LoadedPolicy;
-
-use super::request::{ItemView, WithRequest};
+use crate::check::request::{ItemView, WithRequest};
 
 /// Makes the names of one request.
-pub(super) struct Namer<'a> {
-    pub(super) handle: &'a Handle,
-    pub(super) with_request: WithRequest<'a>,
-    pub(super) loaded: &'a LoadedPolicy,
-    pub(super) now: Now,
+pub(in crate::check) struct Namer<'a> {
+    pub(in crate::check) handle: &'a Handle,
+    pub(in crate::check) with_request: WithRequest<'a>,
+    pub(in crate::check) loaded: &'a LoadedPolicy,
+    pub(in crate::check) now: Now,
 }
 
 impl Namer<'_> {
     /// Passes the note that names the charge at this position to `take`.
     #[cold]
-    pub(super) fn name(
+    pub(in crate::check) fn name(
         &self,
         position: usize,
         key: Key,
@@ -57,7 +56,7 @@ impl Namer<'_> {
 }
 
 /// Those charges of an item that may add to a total without a name, with their positions.
-pub(super) fn unnamed<'a>(
+pub(in crate::check) fn unnamed<'a>(
     item: ItemView<'a>,
     handle: &'a Handle,
     totals: &'a Totals,
@@ -78,7 +77,11 @@ pub(super) fn unnamed<'a>(
 
 /// Whether an item may add to a total that has no name, and gets none from its chain.
 #[inline]
-pub(super) fn lacks_name(item: ItemView<'_>, loaded: &LoadedPolicy, totals: &Totals) -> bool {
+pub(in crate::check) fn lacks_name(
+    item: ItemView<'_>,
+    loaded: &LoadedPolicy,
+    totals: &Totals,
+) -> bool {
     if !totals.is_in_use() || !item.is_charged() {
         return false;
     }
@@ -96,7 +99,7 @@ pub(super) fn lacks_name(item: ItemView<'_>, loaded: &LoadedPolicy, totals: &Tot
 /// Prepares a group for an item whose customer is new: says whether that is a recorded account,
 /// and appends its names to those that will end the group.
 #[cold]
-pub(super) fn introduce(
+pub(in crate::check) fn introduce(
     item: ItemView<'_>,
     loaded: &LoadedPolicy,
     totals: &Totals,
@@ -114,7 +117,7 @@ pub(super) fn introduce(
 
 /// Whether an item is for an account that an operator has recorded.
 #[cold]
-pub(super) fn is_for_account(item: ItemView<'_>, loaded: &LoadedPolicy) -> bool {
+pub(in crate::check) fn is_for_account(item: ItemView<'_>, loaded: &LoadedPolicy) -> bool {
     let Some(handle) = item.handle(loaded).filter(|handle| handle.limits().has_totals()) else {
         return false;
     };
@@ -126,7 +129,7 @@ pub(super) fn is_for_account(item: ItemView<'_>, loaded: &LoadedPolicy) -> bool 
 /// As [`is_for_account`], but only if that matters: the item may need a total that an
 /// unknown customer would not get.
 #[inline]
-pub(super) fn is_account_in_need(
+pub(in crate::check) fn is_account_in_need(
     item: ItemView<'_>,
     loaded: &LoadedPolicy,
     totals: &Totals,
@@ -140,7 +143,7 @@ pub(super) fn is_account_in_need(
 
 /// Passes to `take` a note with the name of each of an item's totals that has none.
 #[cold]
-pub(super) fn name_totals(
+pub(in crate::check) fn name_totals(
     item: ItemView<'_>,
     loaded: &LoadedPolicy,
     totals: &Totals,

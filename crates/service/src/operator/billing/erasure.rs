@@ -9,9 +9,8 @@ use tollkeeper_engine::key::Key;
 use tollkeeper_engine::totals::{NOTES_BYTES_MAX, Note, PAGES, page_of};
 
 use crate::observe::denial_spans::Whom;
+use crate::operator::snapshots::Snapshots;
 use crate::{Core, SnapshotFailure};
-
-use super::snapshots::Snapshots;
 
 /// Why totals were not erased.
 #[derive(Debug, thiserror::Error)]
@@ -45,8 +44,8 @@ pub struct ErasedTotals {
 /// Erases a customer from the totals, in memory and in the snapshots.
 #[derive(Clone, Copy)]
 pub struct Eraser<'a> {
-    pub(super) core: &'a Core,
-    pub(super) snapshots: Snapshots<'a>,
+    pub(in crate::operator) core: &'a Core,
+    pub(in crate::operator) snapshots: Snapshots<'a>,
 }
 
 impl Eraser<'_> {

@@ -10,9 +10,9 @@ use std::sync::Mutex;
 use tollkeeper_engine::group::Group;
 use tollkeeper_engine::totals::{Cause, Concerned, Gap, Note, Span, Standing, seconds_of};
 
+use crate::check::arrears::{Arrears, is_well};
 use crate::{Consensus, Core, lock};
 
-use super::arrears::{Arrears, is_well};
 use super::standing::{Standings, has_restarted, undecided_secs};
 
 /// How long a node without a standing may have been out of contact before it is missed, in seconds.
@@ -30,7 +30,7 @@ const SILENT_LOOKS: u32 = 5;
 
 /// A member that this node misses.
 #[derive(Clone, Copy)]
-pub(super) struct Missed {
+pub(in crate::check) struct Missed {
     /// The second from which it may owe something.
     since: u32,
     /// In how many looks in a row it was missed.
@@ -40,10 +40,10 @@ pub(super) struct Missed {
 /// Notes in the log which members are away, and leaves gaps for those that are lost.
 #[derive(Clone, Copy)]
 pub struct Absences<'a> {
-    pub(super) core: &'a Core,
-    pub(super) arrears: Arrears<'a>,
-    pub(super) standings: Standings<'a>,
-    pub(super) missed: &'a Mutex<BTreeMap<u64, Missed>>,
+    pub(in crate::check) core: &'a Core,
+    pub(in crate::check) arrears: Arrears<'a>,
+    pub(in crate::check) standings: Standings<'a>,
+    pub(in crate::check) missed: &'a Mutex<BTreeMap<u64, Missed>>,
 }
 
 impl Absences<'_> {

@@ -17,9 +17,8 @@ use tollkeeper_engine::group::{Group, LogHealth};
 use tollkeeper_engine::time::Nanos;
 use tollkeeper_engine::totals::{Duty, Note, Standing, seconds_of};
 
+use crate::check::arrears::{Arrears, is_well};
 use crate::{Consensus, Core};
-
-use super::arrears::{Arrears, is_well};
 
 /// A node renews its standing when the log has moved on by this many seconds. So an idle cluster
 /// does it only after the entries that it makes anyway.
@@ -39,7 +38,7 @@ const POLL_EVERY: Duration = Duration::from_millis(20);
 
 /// How far this node is with leaving. Its atomics are relaxed: each is read by itself.
 #[derive(Default)]
-pub(super) struct Leave {
+pub(in crate::check) struct Leave {
     /// Whether the node admits nothing on limits with totals. A node that leaves or stops might
     /// never be able to bill that.
     refuses_billable: AtomicBool,
@@ -49,7 +48,7 @@ pub(super) struct Leave {
 
 impl Leave {
     #[inline]
-    pub(super) fn refuses_billable(&self) -> bool {
+    pub(in crate::check) fn refuses_billable(&self) -> bool {
         self.refuses_billable.load(Ordering::Relaxed)
     }
 }
@@ -57,9 +56,9 @@ impl Leave {
 /// Tells the log when a node starts, serves, stops and leaves.
 #[derive(Clone, Copy)]
 pub struct Standings<'a> {
-    pub(super) core: &'a Core,
-    pub(super) arrears: Arrears<'a>,
-    pub(super) leave: &'a Leave,
+    pub(in crate::check) core: &'a Core,
+    pub(in crate::check) arrears: Arrears<'a>,
+    pub(in crate::check) leave: &'a Leave,
 }
 
 impl Standings<'_> {
@@ -68,14 +67,14 @@ impl Standings<'_> {
     }
 
     /// Sends notes to the log once. The next tick shows whether they have arrived.
-    pub(super) fn send_notes(self, log: &dyn Consensus, notes: &[Note<'_>]) {
+    pub(in crate::check) fn send_notes(self, log: &dyn Consensus, notes: &[Note<'_>]) {
         if !notes.is_empty() {
             log.perform_without_reply(&group_of(notes), self.core.loaded().policy.log_version());
         }
     }
 
     /// Returns whether the log has taken the notes.
-    pub(super) async fn put_notes(self, log: &dyn Consensus, notes: &[Note<'_>]) -> bool {
+    pub(in crate::check) async fn put_notes(self, log: &dyn Consensus, notes: &[Note<'_>]) -> bool {
         let version = self.core.loaded().policy.log_version();
         matches!(log.perform(&group_of(notes), version, None, None).await, Ok(Ok(_)))
     }
@@ -98,7 +97,7 @@ impl Standings<'_> {
     }
 
     /// Does what is due for this node's standing. It is called at each tick, once a second.
-    pub(super) fn tend(self, log: &dyn Consensus) {
+    pub(in crate::check) fn tend(self, log: &dyn Consensus) {
         if log.is_removed() {
             return self.leave.refuses_billable.store(true, Ordering::Relaxed);
         }
@@ -199,13 +198,13 @@ impl Standings<'_> {
 }
 
 /// Whether a node runs again although the log says that it has stopped.
-pub(super) fn has_restarted(log: &dyn Consensus, node: u64, known: Standing) -> bool {
+pub(in crate::check) fn has_restarted(log: &dyn Consensus, node: u64, known: Standing) -> bool {
     let Duty::Stopped(stopped) = known.duty else { return false };
     log.run_of(node).is_some_and(|run| run != stopped)
 }
 
 /// For how many seconds a request may wait for the log, and so still lead to arrears.
-pub(super) fn undecided_secs(log: &dyn Consensus) -> u32 {
+pub(in crate::check) fn undecided_secs(log: &dyn Consensus) -> u32 {
     log.longest_wait().as_secs() as u32 + 1
 }
 

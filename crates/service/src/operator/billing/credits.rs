@@ -14,13 +14,12 @@ use tollkeeper_policy::{ChangeResult, CreditOrders, OperatorChange};
 
 use crate::budget::MemoryBudget;
 use crate::observe::audit::Author;
+use crate::operator::change_queue::{ChangeQueue, NoCapacity};
+use crate::operator::growth::CapacityError;
+use crate::operator::order_text::id_of;
+use crate::operator::records::{ChangeError, InvalidChange};
+use crate::operator::submit::{RowsError, Submitter};
 use crate::{Core, NewerChange};
-
-use super::change_queue::{ChangeQueue, NoCapacity};
-use super::growth::CapacityError;
-use super::order_text::id_of;
-use super::records::{ChangeError, InvalidChange};
-use super::submit::{RowsError, Submitter};
 
 /// A change takes no more orders once their [sizes](Order::bytes_max) add up to this. They are
 /// smaller on disk.
@@ -28,6 +27,7 @@ const CHANGE_BYTES: u64 = 192 << 10;
 
 /// While too many orders are in no snapshot yet, further ones wait in pauses of this length.
 const SNAPSHOT_PAUSE: Duration = Duration::from_millis(50);
+
 const SNAPSHOT_PAUSES_MAX: usize = 6000;
 
 /// The most balances that one order gives up, since checks wait meanwhile.
@@ -49,10 +49,10 @@ pub struct Rehearsal {
 /// Rehearses, admits and places [`Order`]s for prepaid credits.
 #[derive(Clone, Copy)]
 pub struct Orders<'a> {
-    pub(super) core: &'a Core,
-    pub(super) submitter: Submitter<'a>,
-    pub(super) memory: MemoryBudget<'a>,
-    pub(super) change_queue: &'a ChangeQueue,
+    pub(in crate::operator) core: &'a Core,
+    pub(in crate::operator) submitter: Submitter<'a>,
+    pub(in crate::operator) memory: MemoryBudget<'a>,
+    pub(in crate::operator) change_queue: &'a ChangeQueue,
 }
 
 impl Orders<'_> {
