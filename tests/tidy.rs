@@ -48,7 +48,8 @@ const ARROWS: &[(&str, &str)] = &[
     ("crates/redis", "redis engine platform::clock platform::priority"),
     (
         "crates/service",
-        "service redis policy engine platform::clock platform::metrics::cells platform::metrics::cluster",
+        "service redis policy engine platform::clock platform::metrics::cells \
+         platform::metrics::export::MetricsPage",
     ),
     ("crates/node/src/config", "node::config policy engine"),
     // Commands print the HTTP frontend's answers, and inspect files without a server.
@@ -142,8 +143,8 @@ const CRATES: &[(&str, &str)] = &[
     // The console, and the page of a replay.
     ("maud", "crates/admin/src/console src/cli/replay/page.rs"),
     ("memmap2", "crates/disk/src/files.rs"),
-    ("metrics", "crates/platform/src/metrics/export/page.rs"),
-    ("metrics_exporter_prometheus", "crates/platform/src/metrics/export/page.rs"),
+    ("metrics", "crates/platform/src/metrics/export.rs"),
+    ("metrics_exporter_prometheus", "crates/platform/src/metrics/export.rs"),
     ("mlua_sys", "crates/redis/src/lua/machine"),
     ("nix", "crates/platform/src/clock/os.rs"),
     ("percent_encoding", "crates/frontends/src/http src/cli/pages.rs src/cli/redis/address.rs"),

@@ -208,10 +208,7 @@ fn the_manual_has_all_metrics_with_their_types_and_labels() {
     assert_generated("metrics.md", &lines);
 
     // The source has also those that need yet another setup.
-    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/crates/platform/src/metrics/export");
-    let files = std::fs::read_dir(folder).unwrap();
-    let source: String =
-        files.map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap()).collect();
+    let source = include_str!("../../crates/platform/src/metrics/catalog.rs");
     let is_name = |text: &&str| {
         (text.starts_with("tollkeeper_") || text.starts_with("process_")) && !text.contains(' ')
     };

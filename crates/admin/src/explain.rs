@@ -100,8 +100,7 @@ fn explanation_as_given(
         explained.limits.iter().any(|limit| matches!(limit.part, Applicability::TooCostly));
     let lacks = |limit: &LimitExplanation| matches!(limit.part, Applicability::Lacks(_));
     let lacking = explained.limits.iter().position(lacks).filter(|_| rule.is_none());
-    let cluster = port.service.peers().stats();
-    let nodes = cluster.map_or(USUAL_NODES, |cluster| cluster.peers.len() as u64 + 1);
+    let nodes = port.service.peers().peer_count().map_or(USUAL_NODES, |peers| peers + 1);
     let answer = handle.limits().explain_answer(&explained, nodes);
 
     let mut readings = Vec::new();

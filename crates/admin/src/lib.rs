@@ -340,7 +340,7 @@ async fn leads(port: &AdminPort, request: HttpRequest) -> HttpResult {
 async fn metrics(port: &AdminPort, _: HttpRequest) -> HttpResult {
     let service = Arc::clone(&port.service);
     let vitals = Arc::clone(&port.vitals);
-    let page = port.reporting.run(move || export::render(&stats::stats(&service, &vitals))).await?;
+    let page = port.reporting.run(move || stats::render(&service, &vitals)).await?;
     Ok(respond(StatusCode::OK, export::CONTENT_TYPE, page))
 }
 

@@ -13,7 +13,7 @@ use super::bodies::{
     CertificateStatus, LimitStatus, MemoryStatus, MissingAttribute, PolicyStatus, ReloadFailure,
     RuleStatus, Status, Used,
 };
-use super::stats::{missing_attributes, rule_stats};
+use super::stats::{distinct_rules, missing_attributes};
 use super::vitals::{CheckRates, Vitals, VitalsSample};
 
 impl Status {
@@ -135,12 +135,12 @@ fn unasked_apis(service: &Service, loaded: &LoadedPolicy) -> Option<String> {
 }
 
 fn rules(service: &Service, loaded: &LoadedPolicy) -> Vec<RuleStatus> {
-    let rules = rule_stats(service.cells(), loaded).into_iter().map(|rule| RuleStatus {
-        api: rule.api,
-        name: rule.rule,
-        effect: rule.effect.to_owned(),
-        matched: rule.checks,
-        skipped: rule.skipped,
+    let rules = distinct_rules(loaded).map(|(api, rule)| RuleStatus {
+        api: api.to_owned(),
+        name: rule.title(),
+        effect: rule.effect.name().to_owned(),
+        matched: service.cells().sum(|worker| worker.rule(rule.number)),
+        skipped: service.cells().sum(|worker| worker.rule_skips(rule.number)),
     });
     rules.collect()
 }

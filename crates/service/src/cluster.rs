@@ -24,7 +24,7 @@ use tollkeeper_engine::group::{AppliedGroup, Group, LogHealth, Undecided};
 use tollkeeper_engine::memory::Recall;
 use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
-use tollkeeper_platform::metrics::cluster::ClusterStats;
+use tollkeeper_platform::metrics::export::MetricsPage;
 use tollkeeper_policy::{ChangeResult, OperatorChange};
 use tollkeeper_redis::early::EarlyStore;
 
@@ -216,8 +216,22 @@ pub trait Peers: Send + Sync {
         None
     }
 
-    /// This node's metrics of the cluster.
-    fn stats(&self) -> Option<ClusterStats> {
+    /// Writes this node's cluster metrics. A single node has none.
+    fn write_metrics(&self, _: &mut MetricsPage) {}
+
+    /// Returns the number of other nodes whose status is known, or `None` on a single node.
+    fn peer_count(&self) -> Option<u64> {
+        None
+    }
+
+    /// Returns the number of checks that this node denied from its own table, without a log entry.
+    fn shortcut_denials(&self) -> u64 {
+        0
+    }
+
+    /// Returns the median time from proposing a log entry to applying it, or `None` until this node
+    /// has applied an entry of its own.
+    fn commit_p50_nanos(&self) -> Option<u64> {
         None
     }
 

@@ -28,7 +28,7 @@ use tollkeeper_engine::table::Pinned;
 use tollkeeper_engine::time::{Nanos, Now, UtcTime};
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
-use tollkeeper_platform::metrics::cluster::ClusterStats;
+use tollkeeper_platform::metrics::export::MetricsPage;
 use tollkeeper_policy::{ChangeResult, OperatorChange};
 use tollkeeper_service::observe::activity::{Answer, DiskReport, HISTORY_TIME_MAX, PeerRequest};
 use tollkeeper_service::{
@@ -43,7 +43,7 @@ use crate::policy_sources::PolicySources;
 use super::ClusterThread;
 use super::inviting::{self, InviteError, expect_memory, invite_all};
 use super::policy_change::put_in_force;
-use super::status::{alarms, stats, status};
+use super::status::{alarms, status, write_metrics};
 
 /// Makes the service decide, change and save its state through the cluster.
 pub(super) fn connect(
@@ -242,8 +242,21 @@ impl Peers for ClusterBridge {
         self.node.all_know(rules).err().map(|older| older.to_string())
     }
 
-    fn stats(&self) -> Option<ClusterStats> {
-        Some(stats(&self.node, &self.service, || self.problem().is_none()))
+    fn write_metrics(&self, page: &mut MetricsPage) {
+        write_metrics(page, &self.node, &self.service);
+    }
+
+    fn peer_count(&self) -> Option<u64> {
+        Some(self.node.peer_statuses().len() as u64)
+    }
+
+    fn shortcut_denials(&self) -> u64 {
+        self.node.vitals.counts.shortcut_denials.load(Ordering::Relaxed)
+    }
+
+    fn commit_p50_nanos(&self) -> Option<u64> {
+        let commits = self.node.vitals.counts.commit_times();
+        (commits.count > 0).then_some(commits.p50_nanos)
     }
 
     fn status(&self) -> ClusterFuture<ClusterStatus> {

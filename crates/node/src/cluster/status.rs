@@ -5,6 +5,7 @@
 //! [recalls], [early replies], the [lateness] of the log, and the [lead] of the cluster's clock.
 //!
 //! [`NodeCounts`]: tollkeeper_cluster::NodeCounts
+//! [`NodeStatus`]: tollkeeper_cluster::NodeStatus
 //! [memory]: tollkeeper_engine::memory
 //! [recalls]: tollkeeper_engine::memory::Recall
 //! [early replies]: tollkeeper_cluster::EarlyReplies
@@ -13,78 +14,68 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tollkeeper_cluster::{ClusterNode, ListedMember, NodeId, NodeStatus};
-use tollkeeper_platform::metrics::cluster::{
-    ClusterRequestStats, ClusterStats, LogStats, PeerStats, Quantiles, RaftStats, ShareStats,
-};
+use tollkeeper_cluster::{ClusterNode, ListedMember};
+use tollkeeper_platform::metrics::catalog;
+use tollkeeper_platform::metrics::export::MetricsPage;
 use tollkeeper_policy::{format_time, version_text};
 use tollkeeper_service::{ClusterCounts, ClusterStatus, MemberStatus, Service};
 
 const NANOS_PER_MICRO: u64 = 1000;
 
-/// The numbers for the metrics.
-pub(super) fn stats(
-    node: &ClusterNode,
-    service: &Service,
-    is_in_contact: impl FnOnce() -> bool,
-) -> ClusterStats {
+/// Writes the cluster metrics.
+pub(super) fn write_metrics(page: &mut MetricsPage, node: &ClusterNode, service: &Service) {
     let raft = node.raft_status();
     let counts = &node.vitals.counts;
     let own = node.status();
+    page.single(&catalog::CLUSTER_LEADS, raft.leader == Some(raft.node));
+    page.single(&catalog::CLUSTER_TERM, raft.term);
+    page.single(&catalog::CLUSTER_APPLIED, own.applied);
+    page.single(&catalog::CLUSTER_CONTACT, service.peers().problem().is_none());
+    page.single(&catalog::CLUSTER_DIVERGED, counts.diverged.load(Ordering::Relaxed));
+    page.single(&catalog::CLUSTER_CLOCK_HANDOVERS, load(&counts.clock_handovers));
+
+    let early = node.early.as_ref().map(|early| early.counts()).unwrap_or_default();
+    page.single(&catalog::CLUSTER_ENTRIES, load(&counts.entries));
+    page.single(&catalog::CLUSTER_GROUPS, load(&counts.groups));
+    page.single(&catalog::CLUSTER_ENTRY_BYTES, load(&counts.bytes));
+    page.single(&catalog::CLUSTER_COMMANDS, load(&counts.commands));
+    page.single(&catalog::CLUSTER_FORWARDED, load(&counts.forwarded));
+    page.single(&catalog::CLUSTER_RESUBMITTED, load(&counts.resubmitted));
+    page.single(&catalog::CLUSTER_SHORTCUTS, load(&counts.shortcut_denials));
+    page.single(&catalog::CLUSTER_EARLY_REPLIES, early.replies);
+    page.single(&catalog::CLUSTER_EARLY_REPLIES_LOST, early.lost);
+
+    let (shareholders, write_offs) = service.monitor().shareholders_and_write_offs();
+    page.single(&catalog::CLUSTER_SHAREHOLDERS, shareholders.len() as u64);
+    page.single(&catalog::CLUSTER_FROM_MEMORY, node.shareholder.is_answering());
+    page.single(&catalog::CLUSTER_WRITE_OFFS, write_offs);
+    page.single(&catalog::CLUSTER_RECALLS, load(&node.shareholder.recalls));
+    page.single(&catalog::CLUSTER_WAITING, node.proposals.waiting() as u64);
 
     let commits = counts.commit_times();
-    let (shareholders, write_offs) = service.monitor().shareholders_and_write_offs();
-    let peer = |(node, status): (NodeId, NodeStatus)| PeerStats {
-        node,
-        lag_entries: own.applied.saturating_sub(status.applied),
-        clock_offset_seconds: status.seconds_ahead_of(&own),
-    };
-    let lateness = node.lateness().unwrap_or_default();
-    let early = node.early.as_ref().map(|early| early.counts()).unwrap_or_default();
+    let quantiles = [
+        (["0.5"], seconds(commits.p50_nanos)),
+        (["0.99"], seconds(commits.p99_nanos)),
+        (["0.999"], seconds(commits.p999_nanos)),
+    ];
+    page.each(&catalog::CLUSTER_COMMIT, quantiles);
+    page.single(&catalog::CLUSTER_COMMITS, commits.count);
 
-    ClusterStats {
-        raft: RaftStats {
-            leads: raft.leader == Some(raft.node),
-            term: raft.term,
-            applied: own.applied,
-            in_contact: is_in_contact(),
-            diverged: counts.diverged.load(Ordering::Relaxed),
-        },
-        log: LogStats {
-            entries: load(&counts.entries),
-            groups: load(&counts.groups),
-            entry_bytes: load(&counts.bytes),
-            commands: load(&counts.commands),
-            resubmitted: load(&counts.resubmitted),
-            commit_seconds: Quantiles {
-                p50: seconds(commits.p50_nanos),
-                p99: seconds(commits.p99_nanos),
-                p999: seconds(commits.p999_nanos),
-            },
-            commits: commits.count,
-            snapshot_index: raft.snapshot.unwrap_or_default(),
-            bytes: node.disk_use().log,
-        },
-        requests: ClusterRequestStats {
-            forwarded: load(&counts.forwarded),
-            shortcut_denials: load(&counts.shortcut_denials),
-            early_replies: early.replies,
-            early_replies_lost: early.lost,
-            waiting: node.proposals.waiting() as u64,
-            late_log_seconds: lateness.log_takes.as_secs_f64(),
-            caller_wait_seconds: lateness.callers_wait.as_secs_f64(),
-        },
-        shares: ShareStats {
-            shareholders: shareholders.len() as u64,
-            answers_from_memory: node.shareholder.is_answering(),
-            write_offs,
-            recalls: load(&node.shareholder.recalls),
-        },
-        clock_handovers: load(&counts.clock_handovers),
-        peers: node.peer_statuses().into_iter().map(peer).collect(),
-        clock_lead_seconds: node.clock_lead_seconds().unwrap_or_default(),
-        alarms: alarms(node, service).map(|(name, text)| (name, text.is_some())).collect(),
-    }
+    let peers = node.peer_statuses();
+    let peers = || peers.iter().map(|(id, status)| ([id.to_string()], status));
+    let lags = peers().map(|(id, status)| (id, own.applied.saturating_sub(status.applied)));
+    page.each(&catalog::CLUSTER_LAG, lags);
+    let offsets = peers().map(|(id, status)| (id, status.seconds_ahead_of(&own)));
+    page.each(&catalog::CLUSTER_OFFSET, offsets);
+
+    let lateness = node.lateness().unwrap_or_default();
+    page.single(&catalog::CLUSTER_SNAPSHOT, raft.snapshot.unwrap_or_default());
+    page.single(&catalog::CLUSTER_LOG, node.disk_use().log);
+    page.single(&catalog::CLUSTER_LEAD, node.clock_lead_seconds().unwrap_or_default());
+    page.single(&catalog::CLUSTER_LATE_LOG, lateness.log_takes.as_secs_f64());
+    page.single(&catalog::CLUSTER_CALLER_WAIT, lateness.callers_wait.as_secs_f64());
+    let alarms = alarms(node, service).map(|(name, text)| ([name], text.is_some()));
+    page.each(&catalog::CLUSTER_ALARM, alarms);
 }
 
 /// The name of each alarm, and its text if it is raised. The cluster raises all but the one for

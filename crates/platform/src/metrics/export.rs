@@ -1,132 +1,201 @@
 //! Writes the metrics page for Prometheus. Pure: plain values in, text out.
 //!
-//! The page is written at each scrape, always in the same order. Each file of the folder has the
-//! values, the names and the descriptions of some metrics.
+//! The page is written at each scrape, always in the same order. [`catalog`](super::catalog)
+//! declares the metrics, and the code that knows a value writes it to the [`MetricsPage`].
 //!
-//! Labels never contain keys. They contain only names from the policy and the build, so their
-//! number is limited.
+//! Writes lines in Prometheus' format, which no other file knows.
+//!
+//! It uses the line writers of the exporter crate, but not its recorder. The recorder would store
+//! every count a second time, and shuffle the page. Nor can it take our histogram: it accepts only
+//! single samples, and keeps each until the next scrape. Under load that is gigabytes.
 
-mod page;
+use std::fmt::Display;
 
-mod checks;
-mod cluster;
-mod local;
-mod program;
-mod requests;
-mod snapshots;
-mod stores;
+use metrics::{Key, Label};
+use metrics_exporter_prometheus::LabelSet;
+use metrics_exporter_prometheus::formatting::{
+    write_help_line, write_metric_line, write_type_line,
+};
 
-use super::cluster::ClusterStats;
-use super::process::Process;
-
-pub use checks::{ApiStats, LimitStats, MissingStats, RuleStats};
-pub use local::LocalAnswerStats;
-pub use program::{PolicyStats, ProgramStats};
-pub use requests::{NoticeStats, PortStats, ProtocolStats, ReservationStats};
-pub use snapshots::SnapshotStats;
-pub use stores::{HistoryStats, MemoryStats, RedisStats, RequestIdStats, StoreStats, TableStats};
-
-use page::MetricsPage;
+use super::cells::DURATION_BOUNDS;
 
 /// The media type of the page.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// All inline limits share this name, both as their API and as their limit. Clients define these
-/// limits in their requests, so they belong to no API of the policy.
-pub const INLINE: &str = "inline";
-
-/// Everything that the page shows.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Stats {
-    /// A row for each API, and one for all inline checks.
-    pub apis: Vec<ApiStats>,
-    /// A row for each window of each limit, and one for all inline limits.
-    pub limits: Vec<LimitStats>,
-    /// Each rule.
-    pub rules: Vec<RuleStats>,
-    /// Each attribute that a limit may need.
-    pub missing: Vec<MissingStats>,
-    /// The ports for clients.
-    pub ports: PortStats,
-    /// What this node has answered by itself.
-    pub local: LocalAnswerStats,
-    /// What takes memory.
-    pub stores: StoreStats,
-    /// Notices for the webhook.
-    pub notices: NoticeStats,
-    /// Reservations, and how they have ended.
-    pub reservations: ReservationStats,
-    /// The policy in force.
-    pub policy: PolicyStats,
-    /// This program, and its clock.
-    pub program: ProgramStats,
-    /// Snapshots, if the node runs alone and has a data directory.
-    pub snapshots: Option<SnapshotStats>,
-    /// The cluster, if the node is in one.
-    pub cluster: Option<ClusterStats>,
-    /// What the kernel reports about this process.
-    pub process: Process,
+/// The name, type and description of a metric, and the names of its `N` labels.
+pub struct Metric<const N: usize> {
+    name: &'static str,
+    kind: &'static str,
+    labels: [&'static str; N],
+    help: &'static str,
 }
 
-/// Writes the page.
-pub fn render(stats: &Stats) -> String {
-    let mut page = MetricsPage::default();
-    checks::put_apis(&mut page, &stats.apis);
-    local::put_local(&mut page, &stats.local);
-    checks::put_limits(&mut page, &stats.limits, &stats.rules, &stats.missing);
-    stores::put_stores(&mut page, &stats.stores);
-    requests::put_requests(&mut page, &stats.ports, &stats.notices, &stats.reservations);
-    program::put_versions(&mut page, &stats.policy, &stats.program);
-    if let Some(cluster) = &stats.cluster {
-        cluster::put_cluster(&mut page, cluster);
+/// Declares a counter.
+pub(super) const fn counter<const N: usize>(
+    name: &'static str,
+    labels: [&'static str; N],
+    help: &'static str,
+) -> Metric<N> {
+    Metric { name, kind: "counter", labels, help }
+}
+
+/// Declares a gauge.
+pub(super) const fn gauge<const N: usize>(
+    name: &'static str,
+    labels: [&'static str; N],
+    help: &'static str,
+) -> Metric<N> {
+    Metric { name, kind: "gauge", labels, help }
+}
+
+/// Declares a histogram of durations, with the buckets of [`DURATION_BOUNDS`].
+pub(super) const fn histogram<const N: usize>(
+    name: &'static str,
+    labels: [&'static str; N],
+    help: &'static str,
+) -> Metric<N> {
+    Metric { name, kind: "histogram", labels, help }
+}
+
+/// The page as written so far.
+///
+/// Each call writes a whole metric, so a metric may be written only once per page.
+#[derive(Default)]
+pub struct MetricsPage {
+    text: String,
+}
+
+impl MetricsPage {
+    /// Writes a metric without labels.
+    pub fn single(&mut self, metric: &Metric<0>, value: impl SampleValue) {
+        self.each(metric, [([""; 0], value)]);
     }
-    if let Some(snapshots) = stats.snapshots {
-        snapshots::put_snapshots(&mut page, snapshots);
+
+    /// Writes a metric with one line for each row. A row has the label values, in the order of
+    /// their declaration, and the value. Without rows, only the description and type are written.
+    pub fn each<const N: usize>(
+        &mut self,
+        metric: &Metric<N>,
+        rows: impl IntoIterator<Item = ([impl AsRef<str>; N], impl SampleValue)>,
+    ) {
+        self.begin(metric);
+        for (labels, value) in rows {
+            self.line(metric.name, None, &label_set(metric, &labels), value);
+        }
     }
-    program::put_process(&mut page, &stats.process);
-    page.text
+
+    /// Writes a histogram. Prometheus expects cumulative buckets. Ours count each request once, so
+    /// we add them up here.
+    ///
+    /// The value of a row is its bucket counts and the sum of its durations in nanoseconds.
+    pub fn histogram<'l, const N: usize>(
+        &mut self,
+        metric: &Metric<N>,
+        rows: impl IntoIterator<Item = ([&'l str; N], ([u64; DURATION_BOUNDS.len() + 1], u64))>,
+    ) {
+        self.begin(metric);
+        for (labels, (counts, sum_nanos)) in rows {
+            let labels = label_set(metric, &labels);
+            let text = &mut self.text;
+
+            let mut cumulative = 0;
+            let bounds = DURATION_BOUNDS.iter().map(|&bound| seconds(bound).to_string());
+            let bounds = bounds.chain(core::iter::once("+Inf".to_owned()));
+            for (bound, count) in bounds.zip(counts) {
+                cumulative += count;
+                let le = Some(("le", bound));
+                write_metric_line(text, metric.name, Some("bucket"), &labels, le, cumulative, None);
+            }
+
+            self.line(metric.name, Some("sum"), &labels, seconds(sum_nanos));
+            self.line(metric.name, Some("count"), &labels, cumulative);
+        }
+    }
+
+    /// Returns the finished page.
+    pub fn into_text(self) -> String {
+        self.text
+    }
+
+    /// Starts a metric, with its description and type.
+    fn begin<const N: usize>(&mut self, metric: &Metric<N>) {
+        write_help_line(&mut self.text, metric.name, None, None, metric.help);
+        write_type_line(&mut self.text, metric.name, None, None, metric.kind);
+    }
+
+    fn line(
+        &mut self,
+        name: &str,
+        suffix: Option<&'static str>,
+        labels: &LabelSet,
+        value: impl SampleValue,
+    ) {
+        write_metric_line::<&str, _>(
+            &mut self.text,
+            name,
+            suffix,
+            labels,
+            None,
+            value.number(),
+            None,
+        );
+    }
+}
+
+/// A type that can be the value of a metric. A `bool` is written as 0 or 1.
+pub trait SampleValue {
+    /// Returns the number to write.
+    fn number(self) -> impl Display;
+}
+
+impl SampleValue for u64 {
+    fn number(self) -> impl Display {
+        self
+    }
+}
+
+impl SampleValue for f64 {
+    fn number(self) -> impl Display {
+        self
+    }
+}
+
+impl SampleValue for bool {
+    fn number(self) -> impl Display {
+        u64::from(self)
+    }
+}
+
+fn label_set<const N: usize>(metric: &Metric<N>, values: &[impl AsRef<str>; N]) -> LabelSet {
+    let labels = metric.labels.iter().zip(values);
+    let labels: Vec<Label> =
+        labels.map(|(name, value)| Label::new(*name, value.as_ref().to_owned())).collect();
+    LabelSet::from_key_and_global(&Key::from_parts(metric.name, labels), &Default::default())
+}
+
+fn seconds(nanos: u64) -> f64 {
+    nanos as f64 / 1e9
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::cells::DURATION_BOUNDS;
-    use crate::metrics::cluster::ShareStats;
-
-    fn stats() -> Stats {
-        let mut durations = [0; DURATION_BOUNDS.len() + 1];
-        (durations[0], durations[2], durations[16]) = (3, 2, 1);
-        let admin = ProtocolStats {
-            protocol: "admin",
-            durations,
-            duration_nanos: 2_500_000_000,
-            ..ProtocolStats::default()
-        };
-        let api = ApiStats { api: "a".into(), allow: 5, unmatched: 2, ..ApiStats::default() };
-        let limit = "x.minute".into();
-        Stats {
-            apis: vec![api],
-            limits: vec![LimitStats { api: "a".into(), limit, deny: 7, ..Default::default() }],
-            rules: vec![RuleStats {
-                api: "a".into(),
-                effect: "deny",
-                rule: "#1".into(),
-                checks: 4,
-                skipped: 0,
-            }],
-            missing: vec![MissingStats { api: "a".into(), attribute: "team".into(), denials: 3 }],
-            ports: PortStats { protocols: vec![admin], ..Default::default() },
-            policy: PolicyStats { origin: "odd \"name\"\n\\x".into(), ..Default::default() },
-            program: ProgramStats { version: "1.2.3", build: "plain", ..Default::default() },
-            cluster: None,
-            snapshots: Some(SnapshotStats { age_seconds: Some(2.5), ..Default::default() }),
-            ..Stats::default()
-        }
-    }
+    use crate::metrics::catalog;
 
     #[test]
     fn lines_say_what_was_counted() {
-        let page = render(&stats());
+        let mut page = MetricsPage::default();
+        page.each(&catalog::CHECKS, [(["a", "allow"], 5), (["a", "error"], 0)]);
+        page.each(&catalog::UNMATCHED, [(["a"], 2)]);
+        page.each(&catalog::DECISIONS, [(["a", "x.minute", "deny"], 7)]);
+        page.each(&catalog::RULES, [(["a", "deny", "#1"], 4)]);
+        page.each(&catalog::MISSING, [(["a", "team"], 3)]);
+        page.each(&catalog::KEYS, [(["a", "x.minute"], 0)]);
+        page.each(&catalog::BUILD_INFO, [(["1.2.3", "plain"], 1)]);
+        page.single(&catalog::SNAPSHOT_AGE, 2.5);
+        page.each(&catalog::POLICY_INFO, [(["", "odd \"name\"\n\\x"], 1)]);
+        page.histogram(&catalog::DURATION, []);
+        let page = page.into_text();
         for line in [
             "tollkeeper_checks_total{api=\"a\",decision=\"allow\"} 5",
             "tollkeeper_checks_total{api=\"a\",decision=\"error\"} 0",
@@ -145,20 +214,14 @@ mod tests {
     }
 
     #[test]
-    fn only_a_cluster_has_holders_and_write_offs() {
-        let mut stats = stats();
-        assert!(!render(&stats).contains("tollkeeper_cluster_"));
-        stats.apis[0].from_memory = 3;
-        stats.cluster = Some(ClusterStats {
-            shares: ShareStats {
-                shareholders: 2,
-                answers_from_memory: true,
-                write_offs: 4,
-                recalls: 9,
-            },
-            ..ClusterStats::default()
-        });
-        let page = render(&stats);
+    fn a_cluster_has_holders_and_write_offs() {
+        let mut page = MetricsPage::default();
+        page.each(&catalog::FROM_MEMORY, [(["a"], 3)]);
+        page.single(&catalog::CLUSTER_SHAREHOLDERS, 2);
+        page.single(&catalog::CLUSTER_FROM_MEMORY, true);
+        page.single(&catalog::CLUSTER_WRITE_OFFS, 4);
+        page.single(&catalog::CLUSTER_RECALLS, 9);
+        let page = page.into_text();
         for line in [
             "tollkeeper_checks_from_memory_total{api=\"a\"} 3",
             "tollkeeper_cluster_holders 2",
@@ -173,7 +236,11 @@ mod tests {
     /// In cumulative buckets, the last one equals the count.
     #[test]
     fn the_histogram_has_the_buckets_of_the_cells() {
-        let page = render(&stats());
+        let mut counts = [0; DURATION_BOUNDS.len() + 1];
+        (counts[0], counts[2], counts[16]) = (3, 2, 1);
+        let mut page = MetricsPage::default();
+        page.histogram(&catalog::DURATION, [(["admin"], (counts, 2_500_000_000))]);
+        let page = page.into_text();
         let name = "tollkeeper_decision_duration_seconds";
         let buckets: Vec<(&str, u64)> = page
             .lines()
@@ -191,28 +258,5 @@ mod tests {
         assert_eq!(&buckets[15..], [("1", 5), ("+Inf", 6)]);
         assert!(page.contains(&format!("{name}_sum{{protocol=\"admin\"}} 2.5\n")));
         assert!(page.contains(&format!("{name}_count{{protocol=\"admin\"}} 6\n")));
-    }
-
-    /// Each metric has one description and one type, before its lines. Names end with their unit.
-    /// All counters end with `_total`, and no other metric does.
-    #[test]
-    fn names_keep_the_rules() {
-        let page = render(&stats());
-        let mut known = Vec::new();
-        for line in page.lines() {
-            if let Some(rest) = line.strip_prefix("# TYPE ") {
-                let (name, kind) = rest.split_once(' ').unwrap();
-                assert!(!known.contains(&name), "{name} twice");
-                known.push(name);
-                assert!(name.starts_with("tollkeeper_") || name.starts_with("process_"), "{name}");
-                assert_eq!(kind == "counter", name.ends_with("_total"), "{name}");
-                assert!(!["_ms", "_ns", "_nanos", "_kb"].iter().any(|unit| name.ends_with(unit)));
-            } else if !line.starts_with('#') {
-                let name = known.last().unwrap();
-                assert!(line.starts_with(name), "{line} comes after {name}");
-            }
-        }
-        let helps = page.lines().filter(|line| line.starts_with("# HELP ")).count();
-        assert_eq!(helps, known.len());
     }
 }

@@ -2,7 +2,7 @@
 
 pub mod cells;
 
-pub mod cluster;
+pub mod catalog;
 
 pub mod process;
 

@@ -110,8 +110,7 @@ impl AnswerSample {
             if service.replies_early() { AnswerWay::RedisEarly } else { AnswerWay::Redis };
 
         let local = service.local_answers().stats();
-        let table_denials =
-            service.peers().stats().map_or(0, |stats| stats.requests.shortcut_denials);
+        let table_denials = service.peers().shortcut_denials();
         let mut all = check_counts(cells);
         all += redis;
         let other_ways = BTreeMap::from([

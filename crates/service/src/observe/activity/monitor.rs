@@ -122,8 +122,7 @@ impl Monitor<'_> {
             keys_max: table.keys_max,
         };
 
-        let cluster = self.service.peers().stats().filter(|stats| stats.log.commits > 0);
-        let commit_p50_nanos = cluster.map(|stats| (stats.log.commit_seconds.p50 * 1e9) as u64);
+        let commit_p50_nanos = self.service.peers().commit_p50_nanos();
         NodeDetails { profile, answers: lock(&self.activity.answers).recent(), commit_p50_nanos }
     }
 
