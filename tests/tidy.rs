@@ -113,6 +113,8 @@ const CRATES: &[(&str, &str)] = &[
         "crates/node/src/cluster crates/node/src/host crates/node/src/policy_sources.rs \
          crates/frontends/src/envoy protocol/src/client",
     ),
+    // The node declares the flags of `serve` together with the keys of the config file.
+    ("clap", "crates/node/src/config"),
     ("clap_complete", "src/cli/manual.rs"),
     ("clap_mangen", "src/cli/manual.rs"),
     ("crossbeam_epoch", "crates/engine/src/sync.rs"),
@@ -180,7 +182,7 @@ const CRATES: &[(&str, &str)] = &[
          crates/frontends/src/binary/fuzz_codec.rs crates/platform/src/tls/mod.rs",
     ),
     // Policies, where errors need a position, and the config file.
-    ("toml", "crates/policy/src/text/tree.rs crates/node/src/config/raw.rs"),
+    ("toml", "crates/policy/src/text/tree.rs crates/node/src/config/settings.rs"),
     ("tower_layer", "protocol/src/client/tower/service.rs"),
     ("tower_service", "protocol/src/client/tower/service.rs"),
     ("tracing_subscriber", "src/cli/serve.rs src/cli/log_format.rs"),

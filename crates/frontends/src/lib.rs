@@ -16,9 +16,9 @@
 //! To add a frontend, first read two examples: [`redis::open`], and `authorize` in
 //! `crates/frontends/src/http/api/forward_auth.rs`. Paths here begin at the repository's root.
 //!
-//! 0. Add a flag for its address to `src/cli/serve.rs`, and a setting to `raw.rs` and `mod.rs` in
-//!    `crates/node/src/config/`. `Config::ports`, in `network.rs` of that folder, must list the
-//!    port too, so that the node makes sure that it is not open to strangers.
+//! 0. Add a setting for its address to `settings.rs` in `crates/node/src/config/`.
+//!    `Config::ports`, in `network.rs` of that folder, must list the port too, so that the node
+//!    makes sure that it is not open to strangers.
 //! 1. Add a [`Protocol`](tollkeeper_platform::metrics::cells::Protocol) for its metrics, and list
 //!    it in `Protocol::ALL`.
 //! 2. In a new folder of this crate, write a function `open` that calls [`Listener::open`]. Call it

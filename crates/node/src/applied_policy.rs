@@ -94,8 +94,9 @@ impl AppliedPolicy {
         own: &mut (Policy, String),
         seed: &Seed,
     ) -> Result<Self, StartError> {
-        let file = config.data.as_ref().map(|data| data.join(FILE_NAME));
-        let version = if config.policy.is_some() { own.0.version() } else { VERSION_WITHOUT_FILES };
+        let file = config.settings.data.as_ref().map(|data| data.join(FILE_NAME));
+        let version =
+            if config.settings.policy.is_some() { own.0.version() } else { VERSION_WITHOUT_FILES };
         let applied =
             Self { file, instance, own: Mutex::new(OwnFiles { version, are_replaced: false }) };
         let Some(path) = applied.file.as_ref().filter(|path| path.exists()) else {

@@ -117,7 +117,7 @@ pub(super) fn run(
     ready: fn(&ReadyNode),
 ) -> Result<(), StartError> {
     let config = setup.config;
-    let Some(data) = &config.data else {
+    let Some(data) = &config.settings.data else {
         let source = io::Error::other("a node of a cluster needs --data to store its log");
         return Err(StartError::System { what: "data directory", source });
     };
@@ -164,7 +164,7 @@ async fn run_until_retired(
         None => {
             expect_unused(data, cluster)?;
             // A cluster that began with a wrong policy would never be ready.
-            load_policy(setup.config.policy.as_deref(), &Seed::new([0; 16]))?;
+            load_policy(setup.config.settings.policy.as_deref(), &Seed::new([0; 16]))?;
             join(setup, cluster, data, shutdown).await?
         }
     };
@@ -204,7 +204,7 @@ fn start_member(
     let service = Arc::clone(&host.service);
     setup.memory.enforce(config, &service);
 
-    let policy = first_policy(config.policy.as_deref())?;
+    let policy = first_policy(config.settings.policy.as_deref())?;
     policy.check_length().map_err(|error| StartError::Policy(error.to_string()))?;
     let addresses = Arc::new(address_file::open(data));
     let net = Arc::new(Tcp { addresses, ..setup.peer_network(cluster) });

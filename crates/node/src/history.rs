@@ -72,7 +72,7 @@ fn make_folder(folder: &Path) -> std::io::Result<()> {
 impl History {
     /// Starts the thread, if the node keeps denials, or has kept some that may have to be erased.
     pub(super) fn start(config: &Config, service: &Arc<Service>) -> Option<Self> {
-        let path = config.data.as_deref()?.join(FOLDER).join("denials.sqlite");
+        let path = config.settings.data.as_deref()?.join(FOLDER).join("denials.sqlite");
         let queries = match config.history.days {
             0 if path.exists() => service.denial_spans().take_queries(),
             0 => return None,

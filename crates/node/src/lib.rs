@@ -129,10 +129,10 @@ pub fn random_bytes() -> Result<[u8; 16], StartError> {
 /// See [`StartError`].
 pub fn run(config: &Config, restore: Restore, ready: fn(&ReadyNode)) -> Result<(), StartError> {
     let secrets = [
-        &config.data,
-        &config.access.admin_token_file,
-        &config.resp.password_file,
-        &config.webhook.secret_file,
+        &config.settings.data,
+        &config.settings.admin_token_file,
+        &config.settings.resp_password_file,
+        &config.settings.webhook_secret_file,
     ];
     for path in secrets.into_iter().flatten() {
         warn_if_exposed(path);
@@ -151,8 +151,8 @@ pub fn run(config: &Config, restore: Restore, ready: fn(&ReadyNode)) -> Result<(
 
 fn run_alone(setup: &Setup<'_>, restore: Restore, ready: fn(&ReadyNode)) -> Result<(), StartError> {
     let config = setup.config;
-    if let Some(data) = &config.data {
-        upgrade_unless_disk_full(data, config.policy.as_deref())?;
+    if let Some(data) = &config.settings.data {
+        upgrade_unless_disk_full(data, config.settings.policy.as_deref())?;
         cluster::expect_alone(data)?;
     }
 
@@ -167,11 +167,12 @@ fn run_alone(setup: &Setup<'_>, restore: Restore, ready: fn(&ReadyNode)) -> Resu
     }
 
     let fresh = InstanceIdentity { id: random_bytes()?, seed: random_bytes()?, made_at: wall };
-    let home = config.data.as_ref().map(|path| DataDirectory::open_even_if_full(path, fresh));
+    let home =
+        config.settings.data.as_ref().map(|path| DataDirectory::open_even_if_full(path, fresh));
     let mut home = home.transpose()?;
     let identity = home.as_ref().map_or(fresh, DataDirectory::identity);
     let seed = Seed::new(identity.seed);
-    let mut own = load_policy(config.policy.as_deref(), &seed)?;
+    let mut own = load_policy(config.settings.policy.as_deref(), &seed)?;
     let instance = home.as_ref().map(DataDirectory::instance_file);
     let applied = Arc::new(AppliedPolicy::open(config, instance, &mut own, &seed)?);
     let (policy, origin) = own;
@@ -196,7 +197,7 @@ fn run_alone(setup: &Setup<'_>, restore: Restore, ready: fn(&ReadyNode)) -> Resu
         .map_err(|error| StartError::Policy(error.to_string()))?;
     setup.memory.enforce(config, &service);
     service.records().restore(std::mem::take(&mut restored.records));
-    if let Some(data) = &config.data {
+    if let Some(data) = &config.settings.data {
         crash_marker::note_start(data, &service);
     }
     clock_steps::warn_of_lead(&service);
@@ -229,7 +230,7 @@ fn run_in_cluster(
                 .to_owned(),
         ));
     }
-    if let Some(data) = &setup.config.data {
+    if let Some(data) = &setup.config.settings.data {
         cluster::retirement::clear_if_retired(data)?;
         cluster::recover::finish_recovery(data)?;
         upgrade(data, None)?;
@@ -275,7 +276,7 @@ async fn serve(
     // Started before the frontends answer, so that the first change is already saved.
     let savers = home.map(|(home, restored)| Savers::start(config, &service, home, restored));
     let savers = savers.transpose()?;
-    let arrears = match config.data.as_deref().filter(|_| cluster.is_some()) {
+    let arrears = match config.settings.data.as_deref().filter(|_| cluster.is_some()) {
         Some(data) => Some(arrears::Arrears::start(data, &service).await),
         None => None,
     };
@@ -297,7 +298,7 @@ async fn serve(
         // The admin frontend closes last. Until then `/readyz` reports that the node drains.
         admin.begin_drain();
         admin.drained().await;
-        let data = config.data.clone();
+        let data = config.settings.data.clone();
         let _ = tokio::task::spawn_blocking(|| stop_savers(savers, history, data)).await;
     };
     tokio::select! {
@@ -344,7 +345,7 @@ fn start_background_tasks(
     ];
 
     let hang_up = signals_of(SignalKind::hangup())?;
-    let reload = reload::run(config.policy.clone(), applied, Arc::clone(service), hang_up);
+    let reload = reload::run(config.settings.policy.clone(), applied, Arc::clone(service), hang_up);
     tasks.push(tokio::spawn(reload));
 
     let hang_up = signals_of(SignalKind::hangup())?;

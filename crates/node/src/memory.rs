@@ -136,7 +136,7 @@ impl Budget {
 
     /// Puts the budget in force, before any port opens.
     pub(super) fn enforce(&self, config: &Config, service: &Service) {
-        service.set_budget(self.plan, self.source.clone(), config.access.tls.is_some());
+        service.set_budget(self.plan, self.source.clone(), config.settings.tls.is_some());
         if let Some(path) = budgets_file(config) {
             service.memory().remember_members(&read_budgets(&path));
         }
@@ -198,7 +198,7 @@ fn most_workers(most: NonZeroUsize, fits: impl Fn(usize) -> bool) -> NonZeroUsiz
 
 /// Where a cluster's node keeps the budgets of the others.
 pub(super) fn budgets_file(config: &Config) -> Option<PathBuf> {
-    config.cluster.as_ref().and(config.data.as_ref()).map(|data| data.join(BUDGETS))
+    config.cluster.as_ref().and(config.settings.data.as_ref()).map(|data| data.join(BUDGETS))
 }
 
 /// Without the file, the node learns the budgets from the members that answer.

@@ -123,7 +123,8 @@ impl Needs {
         });
         let ports = config.ports().count() - 1;
         let threads = config.capacity.workers.get();
-        let of_webhook = config.webhook.url.as_ref().map_or(0, |_| super::webhook::ATTEMPTS_MAX);
+        let of_webhook =
+            config.settings.webhook.as_ref().map_or(0, |_| super::webhook::ATTEMPTS_MAX);
         Self { ports, threads, files: NODE_FILES + of_cluster + of_webhook }
     }
 

@@ -24,15 +24,15 @@ impl Setup<'_> {
         let is_open = config.is_open(port);
 
         let mut own = Principals::default();
-        if let Some(path) = &config.access.admin_token_file {
+        if let Some(path) = &config.settings.admin_token_file {
             let wrong = |why: String| StartError::Token { path: path.clone(), why };
             let text = text_file::read(path).map_err(|error| wrong(error.to_string()))?;
             let token = parse_token(&text).map_err(|error| wrong(error.to_string()))?;
             own.put(principal("admin", token, Rights::ALL));
         }
 
-        let is_admin_exposed = is_open && !config.admin.ip().is_loopback();
-        let rights = match (port, &config.resp.password_file) {
+        let is_admin_exposed = is_open && !config.settings.admin.ip().is_loopback();
+        let rights = match (port, &config.settings.resp_password_file) {
             // Read-only: there is an admin token, or anybody in the network can connect.
             ("admin", _) if own.have_tokens() || is_admin_exposed => Rights::PEEK,
             ("admin", _) => Rights::ALL,

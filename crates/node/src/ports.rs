@@ -64,9 +64,10 @@ impl AdminPort {
         let vitals = Arc::new(admin::Vitals::start(service, Arc::clone(&port_access)));
         vitals.is_replaying.store(config.cluster.is_some(), Ordering::Release);
 
-        let (listener, address) = open_port(config, "admin", &config.admin.into(), |endpoints| {
-            admin::open(endpoints, port_access, Arc::clone(service), Arc::clone(&vitals), hosts)
-        })?;
+        let (listener, address) =
+            open_port(config, "admin", &config.settings.admin.into(), |endpoints| {
+                admin::open(endpoints, port_access, Arc::clone(service), Arc::clone(&vitals), hosts)
+            })?;
         let frontend = RunningFrontends::start(vec![listener]);
         Ok(Self { frontend, vitals, port: BoundPort { address, needs_tls } })
     }
@@ -90,7 +91,7 @@ pub(crate) fn open_frontends(
     let port_access = setup.port_access("binary")?;
     let needs_tls = !port_access.is_open;
     let (binary, binary_address) =
-        open_port(config, "the binary protocol", &config.listen, |endpoints| {
+        open_port(config, "the binary protocol", &config.settings.listen, |endpoints| {
             binary::open(
                 endpoints,
                 port_access,
@@ -125,7 +126,7 @@ fn open_redis(
     service: &Arc<Service>,
 ) -> Result<Option<(Listener, PortAddress)>, StartError> {
     let config = setup.config;
-    let Some(address) = &config.resp.address else { return Ok(None) };
+    let Some(address) = &config.settings.resp else { return Ok(None) };
     let threads = config.capacity.workers;
     let grace = config.drain_grace;
     let port_access = setup.port_access("resp")?;
@@ -141,11 +142,12 @@ fn open_http(
     service: &Arc<Service>,
 ) -> Result<Option<(Listener, PortAddress)>, StartError> {
     let config = setup.config;
-    let forwarded = api::Forwarded::parse(&config.http.trusted, &config.http.headers);
+    let forwarded =
+        api::Forwarded::parse(&config.settings.http_trusted, &config.settings.http_headers);
     let forwarded = forwarded.map_err(|error| StartError::Http(error.to_string()))?;
-    let Some(address) = &config.http.address else { return Ok(None) };
+    let Some(address) = &config.settings.http else { return Ok(None) };
 
-    if !config.http.trusted.is_empty() || address.socket.is_some() {
+    if !config.settings.http_trusted.is_empty() || address.socket.is_some() {
         service.sampler().watch_forward_auth(forwarded.watched());
         log::log_forward_auth_warnings(service);
     }
@@ -168,7 +170,7 @@ fn open_envoy(
     service: &Arc<Service>,
 ) -> Result<Option<(Listener, PortAddress)>, StartError> {
     let config = setup.config;
-    let Some(address) = &config.rls else { return Ok(None) };
+    let Some(address) = &config.settings.rls else { return Ok(None) };
     let threads = config.capacity.workers;
     let grace = config.drain_grace;
     let port_access = setup.port_access("rls")?;
@@ -201,11 +203,12 @@ pub(crate) fn open_port(
 }
 
 pub(crate) fn open_socket(config: &Config, path: &Path) -> Result<SocketFile, StartError> {
-    SocketFile::open(path, config.sockets.mode, config.sockets.group.as_deref())
+    SocketFile::open(path, config.sockets.mode, config.settings.socket_group.as_deref())
         .map_err(|source| StartError::Socket { path: path.to_owned(), source })
 }
 
 /// Reads the names by which clients may address the HTTP frontends.
 pub(crate) fn hosts(config: &Config) -> Result<Hosts, StartError> {
-    Hosts::parse(&config.access.allowed_hosts).map_err(|error| StartError::Http(error.to_string()))
+    Hosts::parse(&config.settings.allowed_hosts)
+        .map_err(|error| StartError::Http(error.to_string()))
 }

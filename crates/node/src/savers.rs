@@ -27,7 +27,7 @@ impl Savers {
         restored: Restored,
     ) -> Result<Self, StartError> {
         let failed = |what| move |source| StartError::System { what, source };
-        let data = config.data.clone();
+        let data = config.settings.data.clone();
         let on_disk_space = Box::new(move || {
             if let Some(data) = &data {
                 crash_marker::note_running(data);

@@ -36,7 +36,7 @@ impl<'c> Setup<'c> {
         let open_files = OpenFiles::raise(config);
         let memory = Budget::choose(config)?;
 
-        let Some(directory) = &config.access.tls else {
+        let Some(directory) = &config.settings.tls else {
             return Ok(Self { config, tls: None, open_files, memory });
         };
         warn_if_exposed(&directory.join(KEY));

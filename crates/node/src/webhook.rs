@@ -63,7 +63,7 @@ const SAVES_APART_NANOS: u64 = SECOND / 5;
 
 /// Starts the thread that delivers notices. It ends with the process.
 pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), StartError> {
-    let webhook = match (&config.webhook.url, &config.webhook.secret_file) {
+    let webhook = match (&config.settings.webhook, &config.settings.webhook_secret_file) {
         (None, _) => None,
         (Some(url), secret) => {
             let webhook = Webhook::new(url, secret.as_deref());
@@ -73,7 +73,7 @@ pub(super) fn start(config: &Config, service: &Arc<Service>) -> Result<(), Start
 
     let notices = service.notices().subscribe();
     let service = Arc::clone(service);
-    let file = config.data.as_ref().map(|data| data.join(OUTBOX));
+    let file = config.settings.data.as_ref().map(|data| data.join(OUTBOX));
     let run = move || match webhook {
         Some(webhook) => Courier::load(service, file).run(&notices, &Arc::new(webhook)),
         None => drop_all(&service, &notices),

@@ -126,7 +126,7 @@ fn open_admin(setup: &Setup<'_>, founder: Founder) -> Result<Listener, StartErro
     };
     let port_access = setup.port_access("admin")?;
     let open = |endpoints| admin::open_joining(endpoints, port_access, port);
-    Ok(open_port(config, "admin", &config.admin.into(), open)?.0)
+    Ok(open_port(config, "admin", &config.settings.admin.into(), open)?.0)
 }
 
 /// The ports for clients open only once the node has joined. A socket that cannot be opened must
@@ -170,12 +170,13 @@ fn log_waiting(setup: &Setup<'_>, cluster: &ClusterConfig, data: &Path) {
         node = cluster.node_id,
         cluster = cluster.name,
         peers = %cluster.peer_listen,
-        admin = %config.admin,
+        admin = %config.settings.admin,
         "waiting to join a cluster: {what_next}"
     );
 
-    let takes_certificates = !config.is_open("admin") && config.access.tls.is_some();
-    if takes_certificates && cluster.init_by.is_none() && config.access.admin_token_file.is_none() {
+    let takes_certificates = !config.is_open("admin") && config.settings.tls.is_some();
+    if takes_certificates && cluster.init_by.is_none() && config.settings.admin_token_file.is_none()
+    {
         logging::warn!(
             "any certificate of the CA may create a cluster on this node, and become its admin: name \
              the operator's certificate with --init-by NAME"

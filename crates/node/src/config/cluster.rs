@@ -5,10 +5,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::defaults::{CLUSTER_NAME_BYTES_MAX, ELECTION_TIMEOUT, PEER_LISTEN};
+use super::defaults::{CLUSTER_NAME_BYTES_MAX, ELECTION_TIMEOUT};
 use super::error::ConfigError;
 use super::parse;
-use super::raw::{RawSettings, either};
+use super::settings::Settings;
 
 /// The settings of a cluster's node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,13 +74,9 @@ pub enum PeerTls {
 }
 
 impl PeerTls {
-    fn resolve(
-        flags: &RawSettings,
-        file: &RawSettings,
-        peer_listen: SocketAddr,
-    ) -> Result<Self, ConfigError> {
-        let has_tls = flags.tls.is_some() || file.tls.is_some();
-        let peer_tls = match flags.peer_tls.as_deref().or(file.peer_tls.as_deref()) {
+    fn resolve(settings: &Settings, peer_listen: SocketAddr) -> Result<Self, ConfigError> {
+        let has_tls = settings.tls.is_some();
+        let peer_tls = match settings.peer_tls.as_deref() {
             None if has_tls => PeerTls::Require,
             None | Some("off") => PeerTls::Off,
             Some("accept") if has_tls => PeerTls::Accept,
@@ -114,11 +110,8 @@ pub enum Fsync {
 
 impl ClusterConfig {
     /// Returns `None` for a single node, which has neither `cluster` nor `node-id`.
-    pub(super) fn resolve(
-        flags: &RawSettings,
-        file: &RawSettings,
-    ) -> Result<Option<Self>, ConfigError> {
-        let replies_early = match either(&flags.redis_reply, &file.redis_reply).as_deref() {
+    pub(super) fn resolve(settings: &Settings) -> Result<Option<Self>, ConfigError> {
+        let replies_early = match settings.redis_reply.as_deref() {
             None | Some("committed") => false,
             Some("early") => true,
             Some(found) => {
@@ -126,8 +119,8 @@ impl ClusterConfig {
             }
         };
 
-        let name = either(&flags.cluster, &file.cluster);
-        let node_id = flags.node_id.or(file.node_id);
+        let name = settings.cluster.clone();
+        let node_id = settings.node_id;
         let Some(name) = name else {
             return match node_id {
                 Some(_) => Err(ConfigError::NodeIdWithoutCluster),
@@ -140,25 +133,26 @@ impl ClusterConfig {
         let node_id = node_id.ok_or(ConfigError::ClusterWithoutNodeId)?;
         parse::in_range("node-id", node_id, 1, u64::from(u32::MAX))?;
 
-        let peer_listen = flags.peer_listen.or(file.peer_listen).unwrap_or(PEER_LISTEN);
-        let fsync = match either(&flags.fsync, &file.fsync).as_deref() {
+        let peer_listen = settings.peer_listen;
+        let fsync = match settings.fsync.as_deref() {
             None | Some("always") => Fsync::Always,
             Some("os") => Fsync::Os,
             Some(interval) => Fsync::Interval(parse::fsync_interval(interval)?),
         };
-        let peer_tls = PeerTls::resolve(flags, file, peer_listen)?;
+        let peer_tls = PeerTls::resolve(settings, peer_listen)?;
 
-        let keeps_log = flags.keep_log.or(file.keep_log).unwrap_or_default();
-        let log_bytes_max = either(&flags.log_max_bytes, &file.log_max_bytes);
-        let log_bytes_max = log_bytes_max.as_deref().map(parse::log_bytes_max).transpose()?;
+        let keeps_log = settings.keep_log;
+        let log_bytes_max =
+            settings.log_max_bytes.as_deref().map(parse::log_bytes_max).transpose()?;
         if keeps_log && log_bytes_max.is_some() {
             return Err(ConfigError::KeptLogWithMaximum);
         }
 
-        let election_timeout = either(&flags.election_timeout, &file.election_timeout);
-        let election_timeout =
-            election_timeout.as_deref().map_or(Ok(ELECTION_TIMEOUT), parse::election_timeout)?;
-        let write_off = WriteOff::parse(either(&flags.write_off, &file.write_off).as_deref())?;
+        let election_timeout = settings
+            .election_timeout
+            .as_deref()
+            .map_or(Ok(ELECTION_TIMEOUT), parse::election_timeout)?;
+        let write_off = WriteOff::parse(settings.write_off.as_deref())?;
 
         Ok(Some(Self {
             name,
@@ -171,8 +165,8 @@ impl ClusterConfig {
             election_timeout,
             write_off,
             replies_early,
-            self_replaces: flags.self_replace.or(file.self_replace).unwrap_or_default(),
-            init_by: either(&flags.init_by, &file.init_by).map(parse::init_by).transpose()?,
+            self_replaces: settings.self_replace,
+            init_by: settings.init_by.clone().map(parse::init_by).transpose()?,
         }))
     }
 }

@@ -1,25 +1,25 @@
 //! The settings of a node, validated. Each comes from the first of these that has it: a flag, a
 //! `TOLLKEEPER_*` environment variable, the config file, the default.
+//!
+//! `settings.rs` declares all settings, and explains how to add one.
 
 mod address;
 mod cluster;
 mod defaults;
 mod error;
 mod legacy;
+mod macros;
 mod network;
 mod parse;
 mod parts;
-mod raw;
+mod settings;
 mod size;
 
-use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use tollkeeper_engine::session::IdLifetimes;
 
 use defaults::CONNECTIONS_MAX_HIGHEST;
-use raw::either;
 
 pub use address::{AddressError, PortAddress, tcp_address};
 pub use cluster::{ClusterConfig, Fsync, PeerTls, WriteOff};
@@ -33,31 +33,22 @@ pub use error::ConfigError;
 pub use legacy::IGNORED_KEYS;
 pub use network::ClientPort;
 pub use parse::host_and_port;
-pub use parts::{
-    AccessConfig, CapacityConfig, HistoryConfig, HttpConfig, RedisConfig, SocketConfig,
-    WebhookConfig,
-};
-pub use raw::RawSettings;
+pub use parts::{CapacityConfig, HistoryConfig, HttpConfig, RedisConfig, SocketConfig};
+pub use settings::{RawSettings, Settings, Which};
 
 /// The settings of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Address of the binary frontend.
-    pub listen: PortAddress,
-    /// Address of the admin frontend.
-    pub admin: SocketAddr,
+    /// The settings that are used as written. The other fields hold parsed or validated values.
+    pub settings: Settings,
     /// The port for Redis clients.
     pub resp: RedisConfig,
     /// The HTTP port.
     pub http: HttpConfig,
     /// The files of Unix sockets.
     pub sockets: SocketConfig,
-    /// Who may use the ports.
-    pub access: AccessConfig,
     /// How many denials are kept.
     pub history: HistoryConfig,
-    /// Where notices go.
-    pub webhook: WebhookConfig,
     /// How much of its machine the node may use.
     pub capacity: CapacityConfig,
     /// How long checks on the HTTP and Redis ports wait for the cluster. `None`: for as long as it
@@ -65,12 +56,6 @@ pub struct Config {
     pub answer_within: Option<Duration>,
     /// How long request ids are remembered.
     pub id_lifetimes: IdLifetimes,
-    /// Address of the Envoy frontend. `None`: it is not opened.
-    pub rls: Option<PortAddress>,
-    /// The policy file, or a directory of policy files. `None`: the built-in example.
-    pub policy: Option<PathBuf>,
-    /// The data directory. `None`: counters are only in memory, and a restart forgets them.
-    pub data: Option<PathBuf>,
     /// How often a snapshot is written.
     pub snapshot_interval: Duration,
     /// How long clients have to finish and disconnect at shutdown.
@@ -88,66 +73,55 @@ impl Config {
     /// # Errors
     /// If a value is out of range, or a setting needs another one that is missing.
     pub fn resolve(flags: RawSettings, file: RawSettings) -> Result<Self, ConfigError> {
-        let id_lifetimes = parse::id_lifetimes(&flags, &file)?;
-        let cluster = ClusterConfig::resolve(&flags, &file)?;
+        let settings = Settings::merge(flags, file);
 
-        let keys_max = flags.max_keys.or(file.max_keys).unwrap_or(KEYS_MAX);
-        parse::in_range("max-keys", keys_max, 1, KEYS_MAX_HIGHEST)?;
-        let snapshot_interval = match either(&flags.snapshot_interval, &file.snapshot_interval) {
+        // The order of these steps determines which of several errors is reported.
+        let id_lifetimes = parse::id_lifetimes(&settings)?;
+        let cluster = ClusterConfig::resolve(&settings)?;
+
+        parse::in_range("max-keys", settings.max_keys, 1, KEYS_MAX_HIGHEST)?;
+        let snapshot_interval = match &settings.snapshot_interval {
             None => SNAPSHOT_INTERVAL,
-            Some(text) => parse::snapshot_interval(&text)?,
+            Some(text) => parse::snapshot_interval(text)?,
         };
-        let connections_max =
-            flags.max_connections.or(file.max_connections).unwrap_or(CONNECTIONS_MAX);
-        parse::in_range("max-connections", connections_max, 1, CONNECTIONS_MAX_HIGHEST)?;
-        let workers = parse::workers(flags.workers.or(file.workers))?;
+        parse::in_range("max-connections", settings.max_connections, 1, CONNECTIONS_MAX_HIGHEST)?;
+        let workers = parse::workers(settings.workers)?;
 
-        let data = either(&flags.data, &file.data);
-        if cluster.is_some() && data.is_none() {
+        if cluster.is_some() && settings.data.is_none() {
             return Err(ConfigError::ClusterWithoutData);
         }
 
-        let advertise = either(&flags.resp_advertise, &file.resp_advertise);
-        let advertise = advertise.as_deref().map(parse::resp_advertise).transpose()?;
-        let bytes_max = either(&flags.resp_max_bytes, &file.resp_max_bytes);
-        let bytes_max = bytes_max.as_deref().map_or(Ok(RESP_BYTES_MAX), parse::resp_bytes_max)?;
-        let history = HistoryConfig::resolve(&flags, &file)?;
-        let scripts = either(&flags.resp_scripts, &file.resp_scripts);
-        let resp = RedisConfig {
-            address: either(&flags.resp, &file.resp),
-            password_file: either(&flags.resp_password_file, &file.resp_password_file),
-            advertise,
-            bytes_max,
-            scripts: parse::resp_scripts(scripts.as_deref().unwrap_or("all"))?,
+        let advertise =
+            settings.resp_advertise.as_deref().map(parse::resp_advertise).transpose()?;
+        let bytes_max =
+            settings.resp_max_bytes.as_deref().map_or(Ok(RESP_BYTES_MAX), parse::resp_bytes_max)?;
+        let history = HistoryConfig {
+            days: parse::history_days(settings.history_days)?,
+            bytes_max: parse::history_bytes_max(settings.history_max_bytes.as_deref())?,
         };
+        let scripts = parse::resp_scripts(&settings.resp_scripts)?;
 
-        let answer_within = either(&flags.answer_within, &file.answer_within);
-        let memory_max = either(&flags.max_memory, &file.max_memory);
         let config = Self {
-            listen: either(&flags.listen, &file.listen).unwrap_or(LISTEN.into()),
-            admin: flags.admin.or(file.admin).unwrap_or(ADMIN),
-            rls: either(&flags.rls, &file.rls),
-            resp,
-            http: HttpConfig::resolve(&flags, &file)?,
-            answer_within: parse::wait("answer-within", answer_within)?,
-            sockets: SocketConfig::resolve(&flags, &file)?,
-            access: AccessConfig::resolve(&flags, &file),
+            resp: RedisConfig { advertise, bytes_max, scripts },
+            http: HttpConfig {
+                parking_max: parse::wait("http-hold", settings.http_hold.as_deref())?,
+            },
+            answer_within: parse::wait("answer-within", settings.answer_within.as_deref())?,
+            sockets: SocketConfig { mode: parse::socket_mode(settings.socket_mode.as_deref())? },
             history,
-            webhook: WebhookConfig::resolve(&flags, &file),
             capacity: CapacityConfig {
-                memory_max: memory_max.as_deref().map(parse::memory_max).transpose()?,
-                keys_max,
+                memory_max: settings.max_memory.as_deref().map(parse::memory_max).transpose()?,
+                keys_max: settings.max_keys,
                 workers,
-                has_default_workers: flags.workers.or(file.workers).is_none(),
-                connections_max,
+                has_default_workers: settings.workers.is_none(),
+                connections_max: settings.max_connections,
             },
             id_lifetimes,
-            policy: flags.policy.or(file.policy),
-            data,
             snapshot_interval,
             drain_grace: DRAIN_GRACE,
             cluster,
             is_for_tests: false,
+            settings,
         };
 
         config.check_sockets()?;
@@ -160,7 +134,7 @@ impl Config {
     /// # Errors
     /// It could be one that serves real clients.
     pub fn for_tests(self) -> Result<Self, ConfigError> {
-        if self.data.is_some() || self.ports().any(|port| !port.address.is_local()) {
+        if self.settings.data.is_some() || self.ports().any(|port| !port.address.is_local()) {
             return Err(ConfigError::UnfitForTests);
         }
         Ok(Self { is_for_tests: true, ..self })
@@ -177,25 +151,28 @@ mod tests {
             RawSettings::parse("f.toml", "max_keys = 5\nlisten = \"127.0.0.1:1\"\n").unwrap();
         let flags = RawSettings { max_keys: Some(7), ..RawSettings::default() };
         let config = Config::resolve(flags, file).unwrap();
-        assert_eq!((config.capacity.keys_max, config.listen.tcp.unwrap().port()), (7, 1));
-        assert_eq!(config.admin, ADMIN);
+        assert_eq!((config.capacity.keys_max, config.settings.listen.tcp.unwrap().port()), (7, 1));
+        assert_eq!(config.settings.admin, ADMIN);
     }
 
     #[test]
     fn frontends_without_an_address_are_not_opened() {
         let config = Config::resolve(RawSettings::default(), RawSettings::default()).unwrap();
-        assert_eq!((config.resp.address, config.http.address, config.rls), (None, None, None));
-        assert_eq!(config.http.trusted.len(), 0);
+        assert_eq!(
+            (config.settings.resp, config.settings.http, config.settings.rls),
+            (None, None, None)
+        );
+        assert_eq!(config.settings.http_trusted.len(), 0);
         let text = "resp = \"127.0.0.1:6379\"\nhttp = \"[::1]:7443\"\nrls = \"[::1]:8081\"\n\
                     http_trusted = [\"10.0.0.0/8\"]\nhttp_headers = [\"team=X-Team\"]\n";
         let config =
             Config::resolve(RawSettings::default(), RawSettings::parse("f.toml", text).unwrap())
                 .unwrap();
-        assert_eq!(config.resp.address.map(|address| address.tcp.unwrap().port()), Some(6379));
-        assert_eq!(config.http.address.map(|address| address.tcp.unwrap().port()), Some(7443));
-        assert_eq!(config.rls.map(|address| address.tcp.unwrap().port()), Some(8081));
-        assert_eq!(config.http.trusted, ["10.0.0.0/8"]);
-        assert_eq!(config.http.headers, ["team=X-Team"]);
+        assert_eq!(config.settings.resp.map(|address| address.tcp.unwrap().port()), Some(6379));
+        assert_eq!(config.settings.http.map(|address| address.tcp.unwrap().port()), Some(7443));
+        assert_eq!(config.settings.rls.map(|address| address.tcp.unwrap().port()), Some(8081));
+        assert_eq!(config.settings.http_trusted, ["10.0.0.0/8"]);
+        assert_eq!(config.settings.http_headers, ["team=X-Team"]);
     }
 
     #[test]

@@ -24,11 +24,11 @@ impl Config {
         // Both arrays are in the order of `PORT_NAMES`.
         let settings = ["listen", "admin", "resp", "http", "rls"];
         let addresses = [
-            Some(self.listen.clone()),
-            Some(self.admin.into()),
-            self.resp.address.clone(),
-            self.http.address.clone(),
-            self.rls.clone(),
+            Some(self.settings.listen.clone()),
+            Some(self.settings.admin.into()),
+            self.settings.resp.clone(),
+            self.settings.http.clone(),
+            self.settings.rls.clone(),
         ];
 
         let ports = PORT_NAMES.into_iter().zip(settings).zip(addresses);
@@ -42,13 +42,14 @@ impl Config {
     pub fn without_ipv6(mut self) -> Self {
         let peers = self.cluster.as_mut().map(|cluster| &mut cluster.peer_listen);
         let ports = [
-            Some(&mut self.listen),
-            self.resp.address.as_mut(),
-            self.http.address.as_mut(),
-            self.rls.as_mut(),
+            Some(&mut self.settings.listen),
+            self.settings.resp.as_mut(),
+            self.settings.http.as_mut(),
+            self.settings.rls.as_mut(),
         ];
         let clients = ports.into_iter().filter_map(|port| port?.tcp.as_mut());
-        let all = clients.chain([&mut self.admin]).chain(peers);
+        let all =
+            clients.chain([&mut self.settings.admin, &mut self.settings.peer_listen]).chain(peers);
         for address in all.filter(|address| address.ip().is_unspecified()) {
             address.set_ip(Ipv4Addr::UNSPECIFIED.into());
         }
@@ -58,14 +59,14 @@ impl Config {
     /// Whether clients of a port need neither TLS nor a certificate.
     pub fn is_open(&self, name: &str) -> bool {
         let is_local = |port: ClientPort| port.name == name && port.address.is_local();
-        self.access.insecure.iter().any(|insecure| insecure == name) || self.ports().any(is_local)
+        self.settings.insecure.iter().any(|insecure| insecure == name) || self.ports().any(is_local)
     }
 
     /// Whether the settings name a token or password for a port, so that its clients need no
     /// certificate.
     pub fn takes_secrets(&self, name: &str) -> bool {
-        self.access.admin_token_file.is_some()
-            || (name == "resp" && self.resp.password_file.is_some())
+        self.settings.admin_token_file.is_some()
+            || (name == "resp" && self.settings.resp_password_file.is_some())
     }
 
     /// Refuses settings in which two ports have the same Unix socket.
@@ -88,11 +89,11 @@ impl Config {
     /// Refuses to open a port to the network without TLS.
     pub(super) fn check_ports(&self) -> Result<(), ConfigError> {
         if let Some(found) =
-            self.access.insecure.iter().find(|name| !PORT_NAMES.contains(&name.as_str()))
+            self.settings.insecure.iter().find(|name| !PORT_NAMES.contains(&name.as_str()))
         {
             return Err(ConfigError::UnknownPort(found.clone()));
         }
-        if self.access.tls.is_some() {
+        if self.settings.tls.is_some() {
             return Ok(());
         }
 

@@ -17,12 +17,10 @@ use super::defaults::{
     ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX, LOG_BYTES_MAX_LOWEST, SNAPSHOT_INTERVAL_MAX,
     SNAPSHOT_INTERVAL_MIN, SOCKET_MODE, WORKERS_MAX,
 };
-use super::defaults::{
-    HISTORY_BYTES_MAX, HISTORY_BYTES_MAX_LOWEST, HISTORY_DAYS, HISTORY_DAYS_MAX,
-};
+use super::defaults::{HISTORY_BYTES_MAX, HISTORY_BYTES_MAX_LOWEST, HISTORY_DAYS_MAX};
 use super::error::ConfigError;
 use super::legacy;
-use super::raw::RawSettings;
+use super::settings::Settings;
 use super::size;
 
 /// Parses the time between snapshots, such as `500ms`, `60s` or `1h`.
@@ -50,19 +48,16 @@ pub(super) fn init_by(name: String) -> Result<String, ConfigError> {
 /// Parses a setting that says how long an answer may wait.
 pub(super) fn wait(
     name: &'static str,
-    text: Option<String>,
+    text: Option<&str>,
 ) -> Result<Option<Duration>, ConfigError> {
     let allowed = Duration::from_millis(1)..=Duration::from_secs(600);
-    text.map(|text| duration(name, "a duration", &text, allowed)).transpose()
+    text.map(|text| duration(name, "a duration", text, allowed)).transpose()
 }
 
 /// Parses the settings that say how long request ids are remembered.
-pub(super) fn id_lifetimes(
-    flags: &RawSettings,
-    file: &RawSettings,
-) -> Result<IdLifetimes, ConfigError> {
-    let requests = flags.request_id_ttl.as_ref().or(file.request_id_ttl.as_ref());
-    let adjustments = flags.adjustment_id_ttl.as_ref().or(file.adjustment_id_ttl.as_ref());
+pub(super) fn id_lifetimes(settings: &Settings) -> Result<IdLifetimes, ConfigError> {
+    let requests = settings.request_id_ttl.as_ref();
+    let adjustments = settings.adjustment_id_ttl.as_ref();
     let default = IdLifetimes::default();
     Ok(IdLifetimes {
         requests: lifetime("request-id-ttl", requests, default.requests)?,
@@ -136,14 +131,14 @@ pub fn host_and_port(text: &str) -> Option<(String, u16)> {
 
 /// Parses the permissions of Unix sockets. They are at least 600, because the owner needs access to
 /// a socket to tell whether it is stale.
-pub(super) fn socket_mode(text: Option<String>) -> Result<u32, ConfigError> {
+pub(super) fn socket_mode(text: Option<&str>) -> Result<u32, ConfigError> {
     let Some(text) = text else { return Ok(SOCKET_MODE) };
-    match u32::from_str_radix(&text, 8) {
+    match u32::from_str_radix(text, 8) {
         Ok(mode @ 0o600..=0o777) => Ok(mode),
         _ => Err(ConfigError::value(
             "socket-mode",
             "octal digits from 600 to 777, such as 660",
-            &text,
+            text,
         )),
     }
 }
@@ -165,17 +160,16 @@ pub(super) fn workers(count: Option<usize>) -> Result<NonZeroUsize, ConfigError>
     Ok(NonZeroUsize::new(count).unwrap_or(NonZeroUsize::MIN))
 }
 
-pub(super) fn history_days(days: Option<u64>) -> Result<u32, ConfigError> {
-    let days = days.unwrap_or(HISTORY_DAYS.into());
+pub(super) fn history_days(days: u64) -> Result<u32, ConfigError> {
     in_range("history-days", days, 0, HISTORY_DAYS_MAX.into()).map(|_| days as u32)
 }
 
-pub(super) fn history_bytes_max(text: Option<String>) -> Result<u64, ConfigError> {
+pub(super) fn history_bytes_max(text: Option<&str>) -> Result<u64, ConfigError> {
     let Some(text) = text else { return Ok(HISTORY_BYTES_MAX) };
-    let bytes = parse_amount("history_bytes", &text).ok();
+    let bytes = parse_amount("history_bytes", text).ok();
     bytes
         .filter(|bytes| *bytes >= HISTORY_BYTES_MAX_LOWEST)
-        .ok_or_else(|| ConfigError::value("history-max-bytes", "a size of at least 8MB", &text))
+        .ok_or_else(|| ConfigError::value("history-max-bytes", "a size of at least 8MB", text))
 }
 
 pub(super) fn resp_scripts(text: &str) -> Result<AllowedScripts, ConfigError> {

@@ -1,0 +1,56 @@
+//! The macro that generates the flag, variable, config file key and value of each setting.
+
+/// Generates two structs from one list of settings: `RawSettings`, which clap and serde fill in,
+/// and `Settings`, which merges two of those. `settings.rs` describes the syntax.
+macro_rules! settings {
+    ($(
+        $(#[doc = $help:tt])+
+        #[arg($($arg:tt)+)]
+        $(#[serde($($serde:tt)+)])?
+        $visibility:vis $name:ident: $outer:ident $(<$inner:ty>)? $(= $default:expr)?,
+    )+) => {
+        /// Settings as written. A missing setting is `None`, or `false` for a switch.
+        #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args, serde::Deserialize)]
+        #[serde(default, deny_unknown_fields)]
+        pub struct RawSettings {
+            $(
+                $(#[doc = $help])+
+                #[arg($($arg)+)]
+                $(#[serde($($serde)+)])?
+                pub $name: $outer $(<$inner>)?,
+            )+
+        }
+
+        /// The value of each setting: from its flag or variable, else from the config file, else
+        /// its default.
+        #[derive(Clone, Debug, PartialEq, Eq)]
+        pub struct Settings {
+            $(
+                $(#[doc = $help])+
+                $visibility $name: settings!(@type $outer $(<$inner>)? $(= $default)?),
+            )+
+        }
+
+        impl Settings {
+            pub(super) fn merge(flags: RawSettings, file: RawSettings) -> Self {
+                Self {
+                    $($name: settings!(@merge flags.$name, file.$name, $outer $(= $default)?),)+
+                }
+            }
+        }
+    };
+
+    // The type of a field of `Settings`.
+    (@type Option<$inner:ty> = $default:expr) => { $inner };
+    (@type Option<$inner:ty>) => { Option<$inner> };
+    (@type bool) => { bool };
+
+    // The value of that field.
+    (@merge $flag:expr, $file:expr, Option = $default:expr) => {
+        $flag.or($file).unwrap_or($default)
+    };
+    (@merge $flag:expr, $file:expr, Option) => { $flag.or($file) };
+    (@merge $flag:expr, $file:expr, bool) => { $flag || $file };
+}
+
+pub(super) use settings;
