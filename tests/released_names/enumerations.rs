@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tollkeeper::engine::totals::Cause;
+use tollkeeper::engine::billing::totals::Cause;
 use tollkeeper::service::observe::activity::{AnswerWay, ApiAlarm, Forecast, Lookback};
 use tollkeeper::{admin, policy, service};
 use tollkeeper_protocol::{Code, Op, ReservationState};

@@ -32,11 +32,11 @@ use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use tollkeeper_disk::{Format, LastApplied, PendingSnapshot};
+use tollkeeper_engine::billing::totals::seconds_of;
 use tollkeeper_engine::group::{Details, Group};
 use tollkeeper_engine::memory::Bound;
 use tollkeeper_engine::table::{Stamp, Table};
 use tollkeeper_engine::time::{Now, UtcTime};
-use tollkeeper_engine::totals::seconds_of;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::ChangeResult;
 

@@ -2,8 +2,9 @@
 //! that can be used. Most inputs get correct checksums first, so that the fuzzer also tests the
 //! code after the checksums.
 
+use tollkeeper_engine::billing::credits::{Balance, NewGrant, Order};
+use tollkeeper_engine::billing::totals::{KeptLimit, SavedTotals, seconds_of, time_of};
 use tollkeeper_engine::charge::{Amend, Charge, LimitId};
-use tollkeeper_engine::credits::{Balance, NewGrant, Order};
 use tollkeeper_engine::group::{Command, Details, Operands};
 use tollkeeper_engine::key::{Key, Seed};
 use tollkeeper_engine::reservation::{Reservation, ReservationId, Step};
@@ -11,7 +12,6 @@ use tollkeeper_engine::session::{RequestId, SavedSession};
 use tollkeeper_engine::state::{Contents, State};
 use tollkeeper_engine::table::{Stamp, SweepCursor, Table};
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
-use tollkeeper_engine::totals::{KeptLimit, SavedTotals, seconds_of, time_of};
 use tollkeeper_policy::{CreditOrders, EXAMPLES, OperatorChange, OverrideIndex, Policy};
 
 use crc32c::{crc32c, crc32c_append};

@@ -6,7 +6,7 @@
 //! uses a length or a count only after it has compared the checksum that covers it.
 //!
 //! [`SectionKind`] lists what a snapshot can contain. The totals of customers, which are kept for
-//! billing, are those of [`tollkeeper_engine::totals`]. [`Totals`] here is unrelated: it counts the
+//! billing, are those of [`tollkeeper_engine::billing::totals`]. [`Totals`] here is unrelated: it counts the
 //! contents of the file.
 
 mod header;
@@ -86,7 +86,7 @@ pub enum SectionKind {
     Skips = 12,
     /// One record with the time of the totals, and the limits that have some.
     KeptLimits = 13,
-    /// The totals of [kept limits](tollkeeper_engine::totals::KeptLimit), with a record for each
+    /// The totals of [kept limits](tollkeeper_engine::billing::totals::KeptLimit), with a record for each
     /// key.
     Customers = 14,
     /// For requests of sessions, which limit has paid where several can pay in place of each other.
@@ -96,7 +96,7 @@ pub enum SectionKind {
     /// One record with the [serial number](tollkeeper_engine::store::Serials) of the last changes
     /// to the keys of Redis clients.
     RedisSerial = 17,
-    /// One record with the [gaps](tollkeeper_engine::totals::Gap) of kept limits, and what else
+    /// One record with the [gaps](tollkeeper_engine::billing::totals::Gap) of kept limits, and what else
     /// format 6 has added to them.
     GapsOfLimits = 18,
     /// What format 6 has added to customers, with a record for each one that has any of it.
@@ -105,11 +105,11 @@ pub enum SectionKind {
     TextIds = 20,
     /// For each principal, the time up to which its request ids are forgotten.
     ForgottenIds = 21,
-    /// Prepaid [credits](tollkeeper_engine::credits), with a record for each balance.
+    /// Prepaid [credits](tollkeeper_engine::billing::credits), with a record for each balance.
     Balances = 22,
     /// Reservations that have holds.
     HoldingReservations = 23,
-    /// [Holds](tollkeeper_engine::holds), with a record for each customer.
+    /// [Holds](tollkeeper_engine::billing::holds), with a record for each customer.
     Holds = 24,
     /// Which units of totals are estimated, and which windows the carried ones correct.
     Origins = 25,
@@ -117,7 +117,7 @@ pub enum SectionKind {
     GrantAges = 26,
     /// For denied requests of sessions, whether their past use was charged.
     SessionPastUses = 27,
-    /// The [standing](tollkeeper_engine::totals::Standing) of each member.
+    /// The [standing](tollkeeper_engine::billing::totals::Standing) of each member.
     Standings = 28,
     /// The partial revocations of grants, with a record for each balance that has any.
     RevokedParts = 29,

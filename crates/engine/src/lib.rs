@@ -84,9 +84,3 @@ mod fields;
 mod sip;
 
 mod sync;
-
-// Temporary: the old paths of the billing modules. Remove these, and the re-exports marked
-// "Temporary" in `state` and `reservation`, once the other crates import from `billing`.
-pub use billing::{adjustment, totals};
-#[cfg(not(table_model))]
-pub use billing::{credits, holds, payment};

@@ -2,9 +2,9 @@
 //! trailers.
 
 use serde::{Deserialize, Serialize};
-use tollkeeper_engine::adjustment::Adjusted;
+use tollkeeper_engine::billing::adjustment::Adjusted;
+use tollkeeper_engine::billing::totals::{Booking, time_of};
 use tollkeeper_engine::kinds::finite;
-use tollkeeper_engine::totals::{Booking, time_of};
 use tollkeeper_policy::{Handle, Limit, SkippedLimit, format_time};
 use tollkeeper_service::Requests;
 

@@ -15,9 +15,9 @@
 //! on or off is to change the [standing] of this node in the log.
 //!
 //! [arrears]: Service::arrears
-//! [totals]: tollkeeper_engine::totals
-//! [gap]: tollkeeper_engine::totals::Gap
-//! [standing]: tollkeeper_engine::totals::Standing
+//! [totals]: tollkeeper_engine::billing::totals
+//! [gap]: tollkeeper_engine::billing::totals::Gap
+//! [standing]: tollkeeper_engine::billing::totals::Standing
 
 mod spare_file;
 
@@ -33,9 +33,9 @@ use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use tollkeeper_cluster::stored_groups;
+use tollkeeper_engine::billing::totals::{Span, seconds_of};
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::group::Group;
-use tollkeeper_engine::totals::{Span, seconds_of};
 use tollkeeper_platform::logging;
 use tollkeeper_service::Service;
 use tollkeeper_service::check::keep_correcting;

@@ -18,8 +18,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use tollkeeper_disk::has_instance;
+use tollkeeper_engine::billing::totals::seconds_of;
 use tollkeeper_engine::time::SECOND;
-use tollkeeper_engine::totals::seconds_of;
 use tollkeeper_platform::clock::SystemClock;
 use tollkeeper_platform::logging;
 use tollkeeper_service::Service;

@@ -15,6 +15,7 @@ use tollkeeper_cluster::{
     Audit, ChangeRefusal, Host, HostReason, LoadedRecords, RestoreError, SavedRecords, wire,
 };
 use tollkeeper_disk::{Format, InstanceIdentity, LimitName, Pieces, encode_records};
+use tollkeeper_engine::billing::totals::seconds_of;
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::memory::Share;
@@ -22,7 +23,6 @@ use tollkeeper_engine::numbering::Edition;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Now, Timestamp};
-use tollkeeper_engine::totals::seconds_of;
 use tollkeeper_platform::clock::{self, Clock};
 use tollkeeper_policy::{ChangeResult, Numbers, OperatorChange, OperatorRecords};
 use tollkeeper_service::observe::activity::{Answer, HISTORY_TIME_MAX, PeerRequest};

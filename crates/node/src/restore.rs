@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 
 use tollkeeper_cluster::saved_lead;
 use tollkeeper_disk::{ChangeRecord, DataDirectory, LimitName, Restore};
+use tollkeeper_engine::billing::totals::SeriesId;
 use tollkeeper_engine::charge::{Amend, Charge, LimitId};
 use tollkeeper_engine::group::{Command, Details, Operands, Outcome};
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::state::{Contents, State};
 use tollkeeper_engine::time::{Nanos, Now, Timestamp, UtcTime};
-use tollkeeper_engine::totals::SeriesId;
 use tollkeeper_platform::logging;
 use tollkeeper_policy::{LimitInfo, OperatorChange, OperatorRecords, Policy, SetCounters};
 use tollkeeper_service::check_balances;

@@ -6,9 +6,9 @@
 //! It works in short steps, and after each one it rests for as long as the step took
 //! ([`pacer`]). So on a busy machine no worker waits for it longer than a step.
 //!
-//! [totals]: tollkeeper_engine::totals
-//! [series]: tollkeeper_engine::totals::Series
-//! [gap]: tollkeeper_engine::totals::Gap
+//! [totals]: tollkeeper_engine::billing::totals
+//! [series]: tollkeeper_engine::billing::totals::Series
+//! [gap]: tollkeeper_engine::billing::totals::Gap
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,9 +20,9 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tollkeeper_cluster::{SnapshotPoint, capture};
 use tollkeeper_disk::{DataDirectory, SNAPSHOTS_KEPT, pacer};
+use tollkeeper_engine::billing::totals::SeriesId;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::Now;
-use tollkeeper_engine::totals::SeriesId;
 use tollkeeper_platform::clock::{self, SystemClock};
 use tollkeeper_platform::logging;
 use tollkeeper_platform::priority::Priority;

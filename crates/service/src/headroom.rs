@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tollkeeper_engine::allowance::TotalsHeadroom;
+use tollkeeper_engine::billing::totals::{Customer, KeptLimit, Series, SeriesRecord, seconds_of};
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::state::reserves::Reserve;
 use tollkeeper_engine::table::{LIMITS_MAX, Table};
 use tollkeeper_engine::time::{Nanos, SECOND, Timestamp, UtcTime};
-use tollkeeper_engine::totals::{Customer, KeptLimit, Series, SeriesRecord, seconds_of};
 use tollkeeper_policy::{Handle, Limit, LimitInfo, Policy, WhenUnavailable};
 
 use super::Core;

@@ -47,13 +47,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::{ArcSwap, Guard};
 use tollkeeper_engine::allowance::Allowance;
+use tollkeeper_engine::billing::finality::Finality;
+use tollkeeper_engine::billing::totals::seconds_of;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Reading;
 use tollkeeper_engine::group::{Command, Details, Group, Operands};
-use tollkeeper_engine::state::{Finality, State};
+use tollkeeper_engine::state::State;
 use tollkeeper_engine::table::Stamp;
 use tollkeeper_engine::time::{Nanos, Now};
-use tollkeeper_engine::totals::seconds_of;
 use tollkeeper_platform::clock::{Clock, SystemClock};
 use tollkeeper_platform::metrics::cells::Protocol;
 use tollkeeper_policy::OutOfNumbers;

@@ -5,8 +5,8 @@
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
+use tollkeeper_engine::billing::credits::Breakdown;
 use tollkeeper_engine::charge::Amend;
-use tollkeeper_engine::credits::Breakdown;
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::group::{AppliedGroup, Command, Group, Operands, Outcome, Undecided};
 use tollkeeper_engine::permit::PermitId;

@@ -7,8 +7,9 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tollkeeper_cluster::ChangeRefusal;
 use tollkeeper_cluster::change::Change;
+use tollkeeper_engine::billing::credits::{NewGrant, Order};
+use tollkeeper_engine::billing::totals::seconds_of;
 use tollkeeper_engine::charge::Charge;
-use tollkeeper_engine::credits::{NewGrant, Order};
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::group::{Command, Group, Outcome, Outcomes, Undecided};
 use tollkeeper_engine::reservation::{
@@ -16,7 +17,6 @@ use tollkeeper_engine::reservation::{
 };
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Now;
-use tollkeeper_engine::totals::seconds_of;
 use tollkeeper_policy::{ChangeResult, CreditOrders, OperatorChange};
 
 use super::clients::Answer;

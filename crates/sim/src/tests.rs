@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tollkeeper_disk::faulty;
-use tollkeeper_engine::credits::Breakdown;
+use tollkeeper_engine::billing::credits::Breakdown;
 use tollkeeper_engine::group::{Command, Group};
 use tollkeeper_engine::test_effort::tiered;
 

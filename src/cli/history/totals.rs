@@ -1,6 +1,6 @@
 //! `tollkeeper history totals`: lists the units that each customer has used, for billing.
 //!
-//! A row is one of the [totals](crate::engine::totals), such as 5,000 tokens of one account in
+//! A row is one of the [totals](crate::engine::billing::totals), such as 5,000 tokens of one account in
 //! November. It can be billed once it is *final*. A *gap* is a time in which counting may have been
 //! inexact, and its *direction* says whether the total may be too low, too high, or either. Rows go
 //! to standard output, and remarks about them to standard error.

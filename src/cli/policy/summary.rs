@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::cli::text::table;
-use crate::engine::credits::Balance;
+use crate::engine::billing::credits::Balance;
 use crate::frontends::http::api::header_of;
 use crate::node;
 use crate::policy::{

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use tollkeeper::disk::{VerifiedSnapshot, decode_change};
-use tollkeeper::engine::credits::Order;
+use tollkeeper::engine::billing::credits::Order;
 use tollkeeper::policy::OperatorChange;
 use tollkeeper_protocol::client::CheckArgs;
 use tollkeeper_protocol::request::RequestId;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use tollkeeper_engine::totals::Direction;
+use tollkeeper_engine::billing::totals::Direction;
 use tollkeeper_service::observe::denial_spans::Denier;
 
 /// The body of a query about the history.

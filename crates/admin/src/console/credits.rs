@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use maud::{Markup, html};
 use serde_json::{Map, Value};
+use tollkeeper_engine::billing::totals::SeriesId;
 use tollkeeper_engine::key::Key;
-use tollkeeper_engine::totals::SeriesId;
 use tollkeeper_frontends::http::json::Fields;
 use tollkeeper_policy::{Handle, Limit, Rights};
 use tollkeeper_service::{LoadedPolicy, Service};

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use maud::{Markup, html};
 use serde_json::{Map, Value};
+use tollkeeper_engine::billing::totals::seconds_of;
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::time::{SECOND, UtcTime};
-use tollkeeper_engine::totals::seconds_of;
 use tollkeeper_frontends::http::response::HttpError;
 use tollkeeper_policy::{Handle, parse_time};
 use tollkeeper_service::observe::denial_spans::{DenialSpan, Denier, HOUR};

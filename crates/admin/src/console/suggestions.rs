@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use maud::{Markup, html};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use tollkeeper_engine::totals::PAGES;
+use tollkeeper_engine::billing::totals::PAGES;
 use tollkeeper_frontends::http::response::HttpError;
 use tollkeeper_policy::{ACCOUNT, Handle, Origin, Rights, is_transition, name_attributes};
 use tollkeeper_service::observe::activity::{Lookback, Offender, Ranking};

@@ -1,9 +1,9 @@
 //! Tells a customer from a name that nobody has. Every name has counters with all units left, so
 //! those prove nothing.
 
+use tollkeeper_engine::billing::totals::page_of;
 use tollkeeper_engine::decision::Reading;
 use tollkeeper_engine::key::Key;
-use tollkeeper_engine::totals::page_of;
 use tollkeeper_policy::Limit;
 use tollkeeper_service::{LoadedPolicy, Service};
 

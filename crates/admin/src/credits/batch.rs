@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use tollkeeper_engine::credits::Order;
+use tollkeeper_engine::billing::credits::Order;
 use tollkeeper_frontends::Access;
 use tollkeeper_frontends::http::json::needed;
 use tollkeeper_frontends::http::request::HttpRequest;

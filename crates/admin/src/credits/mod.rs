@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use tollkeeper_engine::credits::{NewGrant, Order, Ordered};
+use tollkeeper_engine::billing::credits::{NewGrant, Order, Ordered};
+use tollkeeper_engine::billing::totals::{SeriesId, seconds_of};
 use tollkeeper_engine::group::Undecided;
-use tollkeeper_engine::totals::{SeriesId, seconds_of};
 use tollkeeper_frontends::Access;
 use tollkeeper_frontends::http::json::{Fields, excerpt, needed, wrong_field};
 use tollkeeper_frontends::http::request::HttpRequest;

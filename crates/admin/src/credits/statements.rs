@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use tollkeeper_engine::billing::credits::{Balance, Breakdown, Grant};
+use tollkeeper_engine::billing::payment::Statement;
+use tollkeeper_engine::billing::totals::{Gap, Gaps, PAGES, SeriesId, page_of, time_of};
 use tollkeeper_engine::cold_sort::ColdSort;
-use tollkeeper_engine::credits::{Balance, Breakdown, Grant};
 use tollkeeper_engine::hex;
 use tollkeeper_engine::key::{Key, KeySpace};
-use tollkeeper_engine::payment::Statement;
-use tollkeeper_engine::totals::{Gap, Gaps, PAGES, SeriesId, page_of, time_of};
 use tollkeeper_frontends::Access;
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::request::HttpRequest;

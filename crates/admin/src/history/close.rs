@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use tollkeeper_engine::reservation::ReservedTotal;
-use tollkeeper_engine::state::Finality;
-use tollkeeper_engine::totals::{Cause, Gap, Series, SeriesId, Span, Window, time_of};
+use tollkeeper_engine::billing::finality::Finality;
+use tollkeeper_engine::billing::finality::ReservedTotal;
+use tollkeeper_engine::billing::totals::{Cause, Gap, Series, SeriesId, Span, Window, time_of};
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::response::HttpError;
 use tollkeeper_policy::{Limit, Month};

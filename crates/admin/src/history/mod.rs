@@ -11,8 +11,10 @@ mod totals;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
+use tollkeeper_engine::billing::totals::{
+    Customer, PAGES, Series, SeriesId, page_of, seconds_of, time_of,
+};
 use tollkeeper_engine::key::Key;
-use tollkeeper_engine::totals::{Customer, PAGES, Series, SeriesId, page_of, seconds_of, time_of};
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::HttpError;

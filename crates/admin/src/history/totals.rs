@@ -4,10 +4,12 @@
 use std::sync::Arc;
 
 use hyper::StatusCode;
+use tollkeeper_engine::billing::totals::{
+    Cause, Customer, Direction, Gap, Series, SeriesId, Total, sorted,
+};
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::hex;
 use tollkeeper_engine::key::{Key, KeySpace};
-use tollkeeper_engine::totals::{Cause, Customer, Direction, Gap, Series, SeriesId, Total, sorted};
 use tollkeeper_frontends::http::json::excerpt;
 use tollkeeper_frontends::http::request::HttpRequest;
 use tollkeeper_frontends::http::response::{HttpError, HttpResult, respond_json};

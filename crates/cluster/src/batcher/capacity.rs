@@ -4,6 +4,7 @@
 //! It weighs the [`Demand`] of each group against the [`Headroom`], and writes the result into the
 //! entry. So all nodes refuse the same commands, however much memory each one has.
 
+use tollkeeper_engine::billing::totals::{Note, has_capacity_everywhere};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::group::{ALLOWANCE_INDEXES, COMMANDS_MAX, Command, Group, Operands};
@@ -12,7 +13,6 @@ use tollkeeper_engine::state::State;
 use tollkeeper_engine::state::headroom::{Demand, Headroom};
 use tollkeeper_engine::table::Table;
 use tollkeeper_engine::time::Now;
-use tollkeeper_engine::totals::{Note, has_capacity_everywhere};
 
 use crate::formats::entry::{COMMANDS_PER_ENTRY, ProposedGroup, decode_group};
 use crate::formats::versions::BILLING_RULES;

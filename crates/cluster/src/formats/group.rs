@@ -7,6 +7,7 @@
 //! the header (8), one template (32), and one record (4) with the count 100 and its charge (26).
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use tollkeeper_engine::billing::totals::{Note, seconds_of};
 use tollkeeper_engine::charge::{CHARGES_MAX, Charge};
 use tollkeeper_engine::group::{COMMANDS_MAX, Command, Group, Operands};
 use tollkeeper_engine::key::Key;
@@ -18,7 +19,6 @@ use tollkeeper_engine::session::{RequestId, TextId};
 use tollkeeper_engine::store::Call;
 use tollkeeper_engine::store::effects::Record;
 use tollkeeper_engine::time::{Nanos, Now};
-use tollkeeper_engine::totals::{Note, seconds_of};
 
 use crate::formats::amendment::{decode_amendment, encode_amendment};
 use crate::formats::malformed::{Malformed, borrow, malformed};

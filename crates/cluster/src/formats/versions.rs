@@ -162,7 +162,7 @@ pub(crate) const UNITS_RULES: u8 = 6;
 /// charges, and a bound on write-offs.
 pub(crate) const SKIPS_RULES: u8 = 7;
 
-/// From these rules on, totals are kept as [`tollkeeper_engine::totals`] describes it, and not as
+/// From these rules on, totals are kept as [`tollkeeper_engine::billing::totals`] describes it, and not as
 /// 0.3.0 kept them. Any entry may change a total, so all have these rules once every member knows
 /// them.
 pub const BILLING_RULES: u8 = 8;

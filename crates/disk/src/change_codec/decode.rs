@@ -3,8 +3,8 @@
 //! Each call of a [`FieldReader`] consumes bytes. So the order of the calls, also within a struct
 //! literal, is the order of the fields that `encode.rs` writes.
 
+use tollkeeper_engine::billing::credits::Order;
 use tollkeeper_engine::charge::CHARGES_MAX;
-use tollkeeper_engine::credits::Order;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::kinds::{Boundaries, Period};
 use tollkeeper_engine::quota::{Align, Kind, Quota, UNITS_MAX};

@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
+use tollkeeper_engine::billing::credits::Balance;
+use tollkeeper_engine::billing::totals::{Customer, SavedTotals};
 use tollkeeper_engine::charge::LimitId;
-use tollkeeper_engine::credits::Balance;
 use tollkeeper_engine::memory::Registry;
 use tollkeeper_engine::reservation::{RECORDS_MAX, Reservation};
 use tollkeeper_engine::session::{GivenPermit, SavedSession, SavedTextIds};
@@ -17,7 +18,6 @@ use tollkeeper_engine::store::effects::SERIAL_MAX;
 use tollkeeper_engine::store::{Store, StoreEntry};
 use tollkeeper_engine::table::{Loader, Table};
 use tollkeeper_engine::time::{Nanos, Timestamp};
-use tollkeeper_engine::totals::{Customer, SavedTotals};
 
 use crate::encoding::ByteReader;
 use crate::layout::{

@@ -7,8 +7,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tollkeeper_engine::credits::SavedCredits;
-use tollkeeper_engine::holds::SavedHolds;
+use tollkeeper_engine::billing::credits::SavedCredits;
+use tollkeeper_engine::billing::holds::SavedHolds;
+use tollkeeper_engine::billing::totals::{SavedTotals, sorted};
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::reservation::SavedReservations;
 use tollkeeper_engine::session::{SavedSession, SavedTextIds};
@@ -16,7 +17,6 @@ use tollkeeper_engine::state::{Capture, Saved};
 use tollkeeper_engine::store::Store;
 use tollkeeper_engine::table::{Snapshot, Table, TooManyChanges, WalkProgress};
 use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
-use tollkeeper_engine::totals::{SavedTotals, sorted};
 use tollkeeper_platform::clock::SystemClock;
 
 use crate::encoding::put_u64s;

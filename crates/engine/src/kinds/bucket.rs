@@ -11,7 +11,7 @@
 //!
 //! For example, at 10 units a second with a burst of 5, a unit comes back in 100 ms. A charge of 3
 //! on a refilled bucket puts the TAT 300 ms ahead. Another 3 would put it 600 ms ahead, more than
-//! the burst's 500 ms, so they fit only 100 ms later. The table's *horizon* (`table/horizon.rs`)
+//! the burst's 500 ms, so they fit only 100 ms later. The table's *horizon* (`table/maintenance.rs`)
 //! keeps narrow values readable.
 //!
 //! See also [debt] and [fresh counters].

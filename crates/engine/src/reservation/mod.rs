@@ -66,9 +66,6 @@ pub use step::{
 };
 pub use weights::{Weight, WeightedPart, Weights};
 
-// Temporary: an old path, see the end of `lib.rs`.
-pub use super::billing::finality::ReservedTotal;
-
 /// The lease if the client does not ask for one.
 pub const LEASE_DEFAULT: Nanos = Nanos::from_secs(600);
 

@@ -34,8 +34,10 @@ use core::ops::{Deref, DerefMut};
 use super::allowance::Allowance;
 use super::billing::Billing;
 use super::billing::credits::Credits;
+use super::billing::finality::Finality;
 use super::billing::payment::{Statement, has_payment};
 use super::billing::totals::SeriesId;
+use super::billing::totals_store::Totals;
 use super::charge::{Charge, LimitId};
 use super::command::{Command, Outcome};
 use super::decision::{Decision, Refusal, Verdict};
@@ -56,10 +58,6 @@ use shareholders::Shareholders;
 
 pub use skips::{Skip, Skips};
 pub use snapshot::{Capture, Contents, PendingHash, Saved};
-
-// Temporary: old paths, see the end of `lib.rs`.
-pub use super::billing::finality::Finality;
-pub use super::billing::totals_store::Totals;
 
 /// How many slots of the table one sweep looks at.
 const SWEEP_SLOTS: usize = 8192;

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use hyper::StatusCode;
 use hyper::body::Bytes;
 use serde::Serialize;
-use tollkeeper_engine::credits::OrderError;
+use tollkeeper_engine::billing::credits::OrderError;
 use tollkeeper_engine::group::Undecided;
 use tollkeeper_engine::session::SessionError;
 use tollkeeper_policy::{CustomerError, Handle, printable, printable_lines};

@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use tollkeeper_engine::allowance::Allowance;
+use tollkeeper_engine::billing::totals::{Cause, Concerned, Gap, Span, seconds_of};
 use tollkeeper_engine::charge::LimitId;
-use tollkeeper_engine::totals::{Cause, Concerned, Gap, Span, seconds_of};
 use tollkeeper_platform::logging;
 use tollkeeper_service::{Core, Service};
 

@@ -1,8 +1,8 @@
 //! The notice that a prepaid balance has fallen to the `low` of its limit.
 
 use serde_json::{Map, Value, json};
-use tollkeeper_engine::credits::Fall;
-use tollkeeper_engine::totals::time_of;
+use tollkeeper_engine::billing::credits::Fall;
+use tollkeeper_engine::billing::totals::time_of;
 use tollkeeper_policy::{format_time, name_attributes};
 use tollkeeper_service::Service;
 

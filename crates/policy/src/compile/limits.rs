@@ -17,6 +17,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use tollkeeper_engine::billing::totals::UNLISTED_KEEP;
 use tollkeeper_engine::charge::{ChargeOn, LimitId};
 use tollkeeper_engine::cold_sort::ColdSort;
 use tollkeeper_engine::key::LimitSpace;
@@ -25,7 +26,6 @@ use tollkeeper_engine::memory::Share;
 use tollkeeper_engine::quota::{Align, Kind, Quota};
 use tollkeeper_engine::reservation::Unsettled;
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_engine::totals::UNLISTED_KEEP;
 
 use crate::compiled::{LimitInfo, Policy};
 use crate::datetime::{Anchor, Zone};

@@ -1,8 +1,8 @@
 //! A month of the calendar, as an operator names it for an export.
 
+use tollkeeper_engine::billing::totals::Window;
 use tollkeeper_engine::kinds::Period;
 use tollkeeper_engine::time::UtcTime;
-use tollkeeper_engine::totals::Window;
 
 use crate::datetime::{self, Anchor, Zone};
 

@@ -5,8 +5,8 @@
 
 use alloc::collections::BTreeMap;
 
+use tollkeeper_engine::billing::totals::SeriesId;
 use tollkeeper_engine::key::Key;
-use tollkeeper_engine::totals::SeriesId;
 
 use crate::compile::overrides::{OverrideError, OverrideText};
 use crate::compiled::Policy;

@@ -1,8 +1,8 @@
 //! Changes that operators make while a policy is in force: overrides, identities, and counters set
 //! to a value. They are saved, and a cluster replicates them.
 
+use tollkeeper_engine::billing::credits::{Order, OrderError, Ordered};
 use tollkeeper_engine::charge::{Charge, LimitId};
-use tollkeeper_engine::credits::{Order, OrderError, Ordered};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::kinds::CounterStorage;
 use tollkeeper_engine::quota::Quota;

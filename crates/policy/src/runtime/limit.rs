@@ -114,7 +114,7 @@ pub struct Charging {
 /// Where a limit stands in a [chain](tollkeeper_engine::chain).
 #[derive(Clone)]
 pub struct ChainRole {
-    /// Whether its chain may [split a cost](tollkeeper_engine::payment) among its links. A prepaid
+    /// Whether its chain may [split a cost](tollkeeper_engine::billing::payment) among its links. A prepaid
     /// balance without a chain counts as such a link, too.
     pub is_split: bool,
     /// The [number](Limit::number) of the limit that pays if this one lacks the units.
@@ -136,7 +136,7 @@ pub struct Alerts {
     pub low: Option<u64>,
 }
 
-/// How long a limit keeps [totals](tollkeeper_engine::totals).
+/// How long a limit keeps [totals](tollkeeper_engine::billing::totals).
 #[derive(Clone)]
 pub struct Retention {
     /// For how long its totals are kept after their windows have ended. See also

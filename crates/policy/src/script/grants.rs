@@ -1,11 +1,11 @@
 //! Performs the `grant` steps of one test. Each adds prepaid credits to the balance of a customer,
 //! as `tollkeeper credits grant` does on a server.
 
-use tollkeeper_engine::credits::{NewGrant, Order, OrderError};
+use tollkeeper_engine::billing::credits::{NewGrant, Order, OrderError};
+use tollkeeper_engine::billing::totals::seconds_of;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::UtcTime;
-use tollkeeper_engine::totals::seconds_of;
 
 use crate::compiled_test::GrantStep;
 use crate::runtime::limit::Limit;

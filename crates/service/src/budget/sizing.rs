@@ -1,6 +1,6 @@
 //! How much memory a policy needs for its customers' totals and balances.
 
-use tollkeeper_engine::credits::Balance;
+use tollkeeper_engine::billing::credits::Balance;
 use tollkeeper_engine::state::headroom::CustomerSize;
 use tollkeeper_engine::table::Footprint;
 use tollkeeper_policy::Policy;

@@ -15,11 +15,13 @@
 //!
 //! A [permit] or a reservation that the log gave is always ended, because nobody was told of it.
 //!
-//! [gap]: tollkeeper_engine::totals::Gap
+//! [gap]: tollkeeper_engine::billing::totals::Gap
 //! [private units]: crate::check::LocalAnswers
 //! [amendment]: tollkeeper_engine::charge::Amend
 //! [permit]: tollkeeper_engine::permit
 
+use tollkeeper_engine::billing::payment::refund_by_link;
+use tollkeeper_engine::billing::totals::{Cause, Gap, Span, Window, is_billed, seconds_of};
 use tollkeeper_engine::chain::are_linked;
 use tollkeeper_engine::charge::{Amend, Charge, ChargeOn, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
@@ -29,11 +31,9 @@ use tollkeeper_engine::local::{
     Admission, Correction, InDoubtRequest, Local, Resolution, TRUSTED_LEAD_MAX, Uncharged,
 };
 use tollkeeper_engine::numbering::{Edition, Numbering};
-use tollkeeper_engine::payment::refund_by_link;
 use tollkeeper_engine::reservation::ReservationId;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::{Now, Timestamp};
-use tollkeeper_engine::totals::{Cause, Gap, Span, Window, is_billed, seconds_of};
 
 use crate::{Consensus, Core, LoadedPolicy};
 

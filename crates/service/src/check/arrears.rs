@@ -10,10 +10,10 @@ use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
+use tollkeeper_engine::billing::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
 use tollkeeper_engine::charge::LimitId;
 use tollkeeper_engine::group::{Group, LogHealth, Outcomes, Undecided};
 use tollkeeper_engine::local::{Instalment, Local};
-use tollkeeper_engine::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
 
 use crate::{Consensus, Core, Service};
 

@@ -11,7 +11,7 @@
 //! have their answers.
 //!
 //! [items]: crate::ItemView
-//! [totals]: tollkeeper_engine::totals
+//! [totals]: tollkeeper_engine::billing::totals
 
 use core::pin::Pin;
 use core::task::{Context, Poll};
@@ -21,18 +21,19 @@ use std::time::Duration;
 use tokio::runtime;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
+use tollkeeper_engine::billing::payment::unsplit_shadowed;
+use tollkeeper_engine::billing::totals::{NOTES_BYTES_MAX, seconds_of};
+use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::decision::{Decision, Reading, Refusal};
 use tollkeeper_engine::group::{
     AppliedGroup, COMMANDS_MAX, Command, Group, LogHealth, Outcome, Undecided,
 };
 use tollkeeper_engine::memory::Recall;
-use tollkeeper_engine::payment::unsplit_shadowed;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::session::RequestId;
-use tollkeeper_engine::state::{State, Totals};
+use tollkeeper_engine::state::State;
 use tollkeeper_engine::table::Stamp;
 use tollkeeper_engine::time::{Nanos, Now};
-use tollkeeper_engine::totals::{NOTES_BYTES_MAX, seconds_of};
 
 use crate::{Core, GroupReply, LoadedPolicy, Service};
 

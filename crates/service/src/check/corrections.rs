@@ -3,14 +3,14 @@
 
 use std::sync::Arc;
 
+use tollkeeper_engine::billing::payment::refund_by_link;
+use tollkeeper_engine::billing::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
 use tollkeeper_engine::decision::Refusal;
 use tollkeeper_engine::group::{Details, Group, Outcomes, Undecided};
 use tollkeeper_engine::local::{Correction, Resolution, Uncharged};
 use tollkeeper_engine::numbering::Edition;
-use tollkeeper_engine::payment::refund_by_link;
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Now;
-use tollkeeper_engine::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
 
 use crate::{GroupReply, Service, lock};
 

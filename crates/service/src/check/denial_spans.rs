@@ -3,9 +3,9 @@
 //! `observe/denial_spans` keeps that history. This file gives each denial its cause, and a *name*:
 //! the attributes of the request that may be logged.
 
+use tollkeeper_engine::billing::totals::seconds_of;
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::time::Now;
-use tollkeeper_engine::totals::seconds_of;
 use tollkeeper_policy::{Handle, Request};
 
 use crate::LoadedPolicy;

@@ -8,6 +8,7 @@
 
 use std::sync::atomic::Ordering;
 
+use tollkeeper_engine::billing::payment::has_payment;
 use tollkeeper_engine::chain::are_linked;
 use tollkeeper_engine::charge::{Amend, Charge, Sharing};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
@@ -16,7 +17,6 @@ use tollkeeper_engine::kinds::Fill;
 use tollkeeper_engine::local::{
     Admission, Counting, Local, LocalStats, LocalTime, Part, Resolution, Uncharged,
 };
-use tollkeeper_engine::payment::has_payment;
 use tollkeeper_engine::session::{RequestId, SessionError};
 use tollkeeper_engine::table::Stamp;
 use tollkeeper_engine::time::{Nanos, Now};

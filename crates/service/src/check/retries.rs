@@ -4,12 +4,12 @@
 use core::num::NonZeroU32;
 use std::sync::OnceLock;
 
+use tollkeeper_engine::billing::totals::seconds_of;
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::group::Undecided;
 use tollkeeper_engine::key::KeySpace;
 use tollkeeper_engine::session::{IdLifetimes, RequestId, TextId};
 use tollkeeper_engine::time::{Nanos, Timestamp, UtcTime};
-use tollkeeper_engine::totals::seconds_of;
 use tollkeeper_policy::Handle;
 
 use crate::Core;

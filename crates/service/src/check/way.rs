@@ -16,7 +16,7 @@
 //! checks need not even be stored (`direct.rs`).
 //!
 //! [shares]: tollkeeper_engine::memory
-//! [totals]: tollkeeper_engine::totals
+//! [totals]: tollkeeper_engine::billing::totals
 
 use tollkeeper_engine::charge::{Amend, CHARGES_MAX, Charge};
 use tollkeeper_engine::decision::{Decision, Reading, Refusal, Verdict};

@@ -1,9 +1,9 @@
 //! Says in words what orders for [credits] do, for the audit log.
 //!
-//! [credits]: tollkeeper_engine::credits
+//! [credits]: tollkeeper_engine::billing::credits
 
-use tollkeeper_engine::credits::{Order, Ordered};
-use tollkeeper_engine::totals::time_of;
+use tollkeeper_engine::billing::credits::{Order, Ordered};
+use tollkeeper_engine::billing::totals::time_of;
 use tollkeeper_policy::{CreditOrders, HASH, format_time, printable_quoted};
 
 use crate::Core;

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tollkeeper_engine::credits::Ordered;
+use tollkeeper_engine::billing::credits::Ordered;
 use tollkeeper_policy::maxima::PRINCIPALS_MAX;
 use tollkeeper_policy::{
     ACCOUNT, Account, ChangeResult, CreditOrders, Identities, OperatorChange, OperatorRecords,

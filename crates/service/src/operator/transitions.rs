@@ -14,10 +14,10 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeSet, HashSet};
 
+use tollkeeper_engine::billing::totals::{PAGES, SeriesId, page_of};
 use tollkeeper_engine::charge::{Charge, LimitId};
 use tollkeeper_engine::kinds::Boundaries;
 use tollkeeper_engine::time::{Now, SECOND, UtcTime};
-use tollkeeper_engine::totals::{PAGES, SeriesId, page_of};
 use tollkeeper_policy::{
     Account, AttributeChange, Identities, Identity, OperatorChange, RunningWindow, Scratch,
     account_attribute, format_time, is_about_accounts,

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use tollkeeper_engine::credits::Breakdown;
+use tollkeeper_engine::billing::credits::Breakdown;
 use tollkeeper_engine::reservation::ReservationId;
 
 /// The links and the window of a call.

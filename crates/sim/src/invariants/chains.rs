@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use tollkeeper_engine::billing::totals::{Window, seconds_of};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::{Reading, Retry, Verdict};
 use tollkeeper_engine::group::{AppliedGroup, Group, Outcome};
@@ -10,7 +11,6 @@ use tollkeeper_engine::key::Key;
 use tollkeeper_engine::reservation::{ReservationId, Step};
 use tollkeeper_engine::session::RequestId;
 use tollkeeper_engine::time::Now;
-use tollkeeper_engine::totals::{Window, seconds_of};
 
 const DAY: u32 = 86_400;
 

@@ -1,8 +1,8 @@
 //! A total without a gap equals what its caller was told. One with gaps differs by at most the
 //! units that were sent during them. The model knows nothing of the log.
 
+use tollkeeper_engine::billing::totals::{Direction, Gap, Span, Window, seconds_of};
 use tollkeeper_engine::time::{Nanos, UtcTime};
-use tollkeeper_engine::totals::{Direction, Gap, Span, Window, seconds_of};
 
 use crate::buyers::User;
 use crate::invariants::totals::WrongTotal;

@@ -8,7 +8,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tollkeeper_engine::credits::{Balance, Breakdown, Ordered};
+use tollkeeper_engine::billing::credits::{Balance, Breakdown, Ordered};
 use tollkeeper_engine::reservation::ReservationId;
 
 use crate::invariants::calculator::{Calculator, Parts, Quotas, Terms};

@@ -4,14 +4,15 @@
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
+use tollkeeper_engine::billing::totals::{Customer, Window, page_of, seconds_of};
+use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::charge::{Amend, Charge, LimitId};
 use tollkeeper_engine::decision::{Reading, Verdict};
 use tollkeeper_engine::group::{AppliedGroup, Command, Group, Outcome};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::reservation::{ReservationId, Step};
-use tollkeeper_engine::state::{State, Totals};
+use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{Now, Timestamp, UtcTime};
-use tollkeeper_engine::totals::{Customer, Window, page_of, seconds_of};
 
 const DAY: u32 = 86_400;
 

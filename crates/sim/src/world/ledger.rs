@@ -3,11 +3,11 @@
 use std::sync::atomic::Ordering;
 
 use tollkeeper_cluster::Host;
+use tollkeeper_engine::billing::totals::{Cause, Window, seconds_of};
+use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::charge::Charge;
-use tollkeeper_engine::state::Totals;
 use tollkeeper_engine::table::Footprint;
 use tollkeeper_engine::time::{Nanos, SECOND, UtcTime};
-use tollkeeper_engine::totals::{Cause, Window, seconds_of};
 
 use crate::buyers::{Buyers, PATHS, USERS, charges_of};
 use crate::clock::WALL_AT_FIRST;

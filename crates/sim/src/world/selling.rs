@@ -1,7 +1,7 @@
 //! The part of the world for runs with plans.
 
 use tollkeeper_cluster::Host;
-use tollkeeper_engine::totals::{Window, seconds_of};
+use tollkeeper_engine::billing::totals::{Window, seconds_of};
 
 use crate::faults::Fault;
 use crate::invariants::calculator::Parts;

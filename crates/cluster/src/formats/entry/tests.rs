@@ -339,7 +339,8 @@ fn a_leader_takes_no_window_before_it_opens() {
     encode_group(&group, &mut body);
 
     let is_stale = [DAY - 1, DAY, 3 * DAY - 1, 3 * DAY].map(|second| {
-        let now = Now::new(Timestamp::default(), tollkeeper_engine::totals::time_of(second));
+        let now =
+            Now::new(Timestamp::default(), tollkeeper_engine::billing::totals::time_of(second));
         has_other_window(&body.clone().freeze(), now)
     });
     assert_eq!(is_stale, [true, false, false, true]);

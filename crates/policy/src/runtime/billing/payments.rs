@@ -1,11 +1,11 @@
-//! What the users of a handle need to know about [payments](tollkeeper_engine::payment), which
+//! What the users of a handle need to know about [payments](tollkeeper_engine::billing::payment), which
 //! charge split [chains](tollkeeper_engine::chain) and prepaid balances.
 
+use tollkeeper_engine::billing::totals::UNLISTED_KEEP;
 use tollkeeper_engine::charge::Sharing;
 use tollkeeper_engine::decision::Reading;
 use tollkeeper_engine::quota::Kind;
 use tollkeeper_engine::time::{Nanos, SECOND};
-use tollkeeper_engine::totals::UNLISTED_KEEP;
 
 use crate::runtime::handle::limits::Limits;
 use crate::runtime::limit::{Limit, Retention};

@@ -1,4 +1,4 @@
-//! Finds the [totals](tollkeeper_engine::totals) that a request concerns in unusual cases: when a
+//! Finds the [totals](tollkeeper_engine::billing::totals) that a request concerns in unusual cases: when a
 //! limit is off or blocked, or is cut off from its [chain](tollkeeper_engine::chain). A limit has
 //! totals if its [`Retention`](crate::runtime::limit::Retention) has `keep`.
 //!
@@ -11,16 +11,16 @@
 //! records of their [transitions](crate::runtime::limit::transition). The caller finds out what was
 //! used.
 
+use tollkeeper_engine::billing::totals::{
+    Concerned, Customer, KeptLimit, Series, SeriesId, SeriesRecord, UNLISTED_KEEP, Window,
+    seconds_of,
+};
 use tollkeeper_engine::charge::{Charge, ChargeOn, LimitId, Link, Sharing};
 use tollkeeper_engine::key::Key;
 use tollkeeper_engine::kinds::{Boundaries, Period, UNLIMITED};
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::time::{SECOND, UtcTime};
-use tollkeeper_engine::totals::{
-    Concerned, Customer, KeptLimit, Series, SeriesId, SeriesRecord, UNLISTED_KEEP, Window,
-    seconds_of,
-};
 
 use crate::runtime::attributes::address::TEXT_BYTES;
 use crate::runtime::attributes::identities::{Account, Identity};
@@ -64,7 +64,7 @@ impl Limit {
             && self.keys.key_for(facts).is_some()
     }
 
-    /// What it keeps for each customer in [totals](tollkeeper_engine::totals), if it has `keep`.
+    /// What it keeps for each customer in [totals](tollkeeper_engine::billing::totals), if it has `keep`.
     pub fn kept_size(&self) -> Option<KeptSize> {
         let days = match self.capacity.calendar.as_ref()?.period {
             Period::Day => 1,
@@ -86,7 +86,7 @@ impl Limit {
     }
 }
 
-/// The most memory that the [totals](tollkeeper_engine::totals) of one customer take.
+/// The most memory that the [totals](tollkeeper_engine::billing::totals) of one customer take.
 #[derive(Clone, Copy, Debug)]
 pub struct KeptSize {
     /// How many there are.

@@ -10,10 +10,10 @@ mod unknown;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tollkeeper_engine::billing::totals::SeriesId;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::key::{Key, ValuesHash};
 use tollkeeper_engine::quota::{Kind, Quota};
-use tollkeeper_engine::totals::SeriesId;
 
 use crate::maxima::OVERRIDE_COUNTERS_MAX;
 use crate::path::normalize;

@@ -4,10 +4,10 @@
 //! *regular* window. After an account's anchor or zone has changed, a [`Transition`] may displace
 //! it.
 
+use tollkeeper_engine::billing::totals::seconds_of;
 use tollkeeper_engine::kinds::{Boundaries, Period};
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::{SECOND, UtcTime};
-use tollkeeper_engine::totals::seconds_of;
 
 use crate::datetime::{self, Anchor, Zone};
 use crate::fingerprint::Fingerprint;

@@ -1,9 +1,9 @@
 //! The quotas of a limit, and their window.
 
+use tollkeeper_engine::billing::totals::Window;
 use tollkeeper_engine::kinds::Boundaries;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::time::{Nanos, UtcTime};
-use tollkeeper_engine::totals::Window;
 
 use crate::datetime;
 use crate::datetime::month::Month;

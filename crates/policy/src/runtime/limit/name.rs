@@ -4,7 +4,7 @@
 //! policy. It is a list of texts, each after its length in two bytes: an attribute, its value, the
 //! next attribute, and so on. Of what a caller has sent, it has only what `log_attrs` lists.
 
-use tollkeeper_engine::totals::NAME_BYTES_MAX;
+use tollkeeper_engine::billing::totals::NAME_BYTES_MAX;
 
 use crate::runtime::collections::bytes::lossy_text;
 

@@ -3,15 +3,15 @@
 mod content_type;
 mod retry_after;
 
+use tollkeeper_engine::billing::credits::{NewGrant, Order};
+use tollkeeper_engine::billing::totals::seconds_of;
 use tollkeeper_engine::charge::{Charge, Sharing};
-use tollkeeper_engine::credits::{NewGrant, Order};
 use tollkeeper_engine::decision::{Decision, Reading};
 use tollkeeper_engine::group::{Command, Details, Operands, Outcome};
 use tollkeeper_engine::local::{Counting, Local, LocalTime, Part};
 use tollkeeper_engine::state::State;
 use tollkeeper_engine::table::Stamp;
 use tollkeeper_engine::time::{Nanos, Now, SECOND, Timestamp, UtcTime};
-use tollkeeper_engine::totals::seconds_of;
 
 use crate::runtime::charge::Context;
 use crate::testing::{Policy, SEED, compile_text};

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use tollkeeper_engine::billing::totals::{Cause, Concerned, Gap, Note, Span, Standing, seconds_of};
 use tollkeeper_engine::group::Group;
-use tollkeeper_engine::totals::{Cause, Concerned, Gap, Note, Span, Standing, seconds_of};
 
 use crate::check::arrears::{Arrears, is_well};
 use crate::{Consensus, Core, lock};

@@ -1,11 +1,11 @@
 //! Leaves a [`Gap`] in the totals for a request that passes a limit with `keep` without a charge,
 //! because the limit is off, blocked or in shadow mode, or because a report has skipped the limit.
 
+use tollkeeper_engine::billing::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
+use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::chain::are_linked;
 use tollkeeper_engine::charge::{Amend, Charge};
-use tollkeeper_engine::state::Totals;
 use tollkeeper_engine::time::Now;
-use tollkeeper_engine::totals::{Cause, Concerned, Gap, Note, Span, seconds_of};
 use tollkeeper_policy::{Limit, Scratch};
 
 use crate::LoadedPolicy;

@@ -10,13 +10,13 @@
 //! | locally | follows the late charge |
 
 use tollkeeper_engine::allowance::Allowance;
+use tollkeeper_engine::billing::totals::{Note, has_capacity_everywhere};
+use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Reading;
 use tollkeeper_engine::group::Group;
 use tollkeeper_engine::key::Key;
-use tollkeeper_engine::state::Totals;
 use tollkeeper_engine::time::Now;
-use tollkeeper_engine::totals::{Note, has_capacity_everywhere};
 use tollkeeper_policy::{Handle, Limit, Scratch};
 
 use crate::LoadedPolicy;

@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
+use tollkeeper_engine::billing::totals::{Duty, Note, Standing, seconds_of};
 use tollkeeper_engine::group::{Group, LogHealth};
 use tollkeeper_engine::time::Nanos;
-use tollkeeper_engine::totals::{Duty, Note, Standing, seconds_of};
 
 use crate::check::arrears::{Arrears, is_well};
 use crate::{Consensus, Core};

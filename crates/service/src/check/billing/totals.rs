@@ -1,14 +1,14 @@
-//! Completes the [totals](tollkeeper_engine::totals) of a request that was decided. It counts
+//! Completes the [totals](tollkeeper_engine::billing::totals) of a request that was decided. It counts
 //! [direct checks](crate::check::direct) in them, and finds those that need a name or a gap.
 
 use tollkeeper_engine::allowance::Allowance;
+use tollkeeper_engine::billing::totals::{
+    Note, has_capacity_everywhere, is_billed, seconds_of, units_of_check,
+};
 use tollkeeper_engine::chain::is_all_blocked;
 use tollkeeper_engine::charge::{Charge, Effect};
 use tollkeeper_engine::decision::{Decision, Reading, Verdict};
 use tollkeeper_engine::group::Outcome;
-use tollkeeper_engine::totals::{
-    Note, has_capacity_everywhere, is_billed, seconds_of, units_of_check,
-};
 use tollkeeper_policy::{Limit, Scratch};
 
 use crate::check::gate::Gate;

@@ -2,7 +2,7 @@
 //!
 //! [items]: crate::ItemView
 
-use tollkeeper_engine::adjustment::Adjusted;
+use tollkeeper_engine::billing::adjustment::Adjusted;
 use tollkeeper_engine::charge::Amend;
 use tollkeeper_engine::decision::Reading;
 use tollkeeper_engine::kinds::CounterStorage;

@@ -2,12 +2,12 @@
 
 use core::ops::Range;
 
+use tollkeeper_engine::billing::totals_store::Totals;
 use tollkeeper_engine::charge::{Amend, Charge};
 use tollkeeper_engine::group::{Command, Operands};
 use tollkeeper_engine::permit::PermitId;
 use tollkeeper_engine::reservation::{Amount, Step};
 use tollkeeper_engine::session::RequestId;
-use tollkeeper_engine::state::Totals;
 use tollkeeper_engine::time::Timestamp;
 use tollkeeper_policy::maxima::SLOTS_MAX;
 use tollkeeper_policy::{

@@ -23,8 +23,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tollkeeper_engine::billing::totals::NAME_BYTES_MAX;
 use tollkeeper_engine::key::{KeySpace, Seed};
-use tollkeeper_engine::totals::NAME_BYTES_MAX;
 use tollkeeper_policy::Policy;
 
 use crate::lock;

@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicU8, AtomicU32, Ordering};
 
-use tollkeeper_engine::totals::NAME_BYTES_MAX;
+use tollkeeper_engine::billing::totals::NAME_BYTES_MAX;
 
 use crate::observe::denial_log::Cause;
 

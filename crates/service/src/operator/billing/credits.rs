@@ -3,13 +3,13 @@
 //! The node that is asked first rehearses the orders on a copy of their balances, which shows what
 //! is wrong and how much memory they need. Applying them never fails for lack of memory.
 //!
-//! [credits]: tollkeeper_engine::credits
+//! [credits]: tollkeeper_engine::billing::credits
 
 use std::time::Duration;
 
-use tollkeeper_engine::credits::{Credits, Order, OrderError, Ordered, SavedCredits};
+use tollkeeper_engine::billing::credits::{Credits, Order, OrderError, Ordered, SavedCredits};
+use tollkeeper_engine::billing::totals::SeriesId;
 use tollkeeper_engine::state::headroom::OperatorRecord;
-use tollkeeper_engine::totals::SeriesId;
 use tollkeeper_policy::{ChangeResult, CreditOrders, OperatorChange};
 
 use crate::budget::MemoryBudget;

@@ -2,11 +2,11 @@
 //!
 //! A total is *final* once it can be billed, and *open* until then.
 //!
-//! [totals]: tollkeeper_engine::totals
+//! [totals]: tollkeeper_engine::billing::totals
 
+use tollkeeper_engine::billing::totals::{NOTES_BYTES_MAX, Note, PAGES, page_of};
 use tollkeeper_engine::group::{Command, Details, Group, Undecided};
 use tollkeeper_engine::key::Key;
-use tollkeeper_engine::totals::{NOTES_BYTES_MAX, Note, PAGES, page_of};
 
 use crate::observe::denial_spans::Whom;
 use crate::operator::snapshots::Snapshots;

@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 
-use tollkeeper_engine::credits::{Credits, Fall, Falls};
+use tollkeeper_engine::billing::credits::{Credits, Fall, Falls};
+use tollkeeper_engine::billing::totals::SeriesId;
 use tollkeeper_engine::key::KeySpace;
-use tollkeeper_engine::totals::SeriesId;
 
 use crate::{Core, lock};
 

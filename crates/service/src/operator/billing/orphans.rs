@@ -1,7 +1,7 @@
 //! Keeps a new policy from leaving prepaid balances without a limit.
 //!
 //! For example, customers have bought credits for `shop.tokens`, and the next policy lacks that
-//! limit. Nobody could spend those [credits](tollkeeper_engine::credits), so the policy is refused.
+//! limit. Nobody could spend those [credits](tollkeeper_engine::billing::credits), so the policy is refused.
 
 use tollkeeper_engine::state::State;
 use tollkeeper_policy::Policy;

@@ -4,13 +4,13 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use proptest::prelude::*;
+use tollkeeper_engine::billing::totals::{page_of, seconds_of};
 use tollkeeper_engine::charge::Charge;
 use tollkeeper_engine::decision::Verdict;
 use tollkeeper_engine::key::Seed;
 use tollkeeper_engine::quota::Quota;
 use tollkeeper_engine::table::Stamp;
 use tollkeeper_engine::time::{Now, SECOND, Timestamp, UtcTime};
-use tollkeeper_engine::totals::{page_of, seconds_of};
 use tollkeeper_platform::clock::Clock;
 use tollkeeper_policy::{Policy, Request, Scratch, Source, parse_time};
 
